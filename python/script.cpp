@@ -16,6 +16,7 @@
 #include "python/engines/transfers.h"
 #include "teson/base/hash.h"
 #include "teson/job/resources.h"
+#include "teson/train/step/lane_memory.h"
 #include "teson/worker/script_rank.h"
 
 /// train::Script. Each function gives its text or bytes to teson_script_answer. One that fails
@@ -30,6 +31,10 @@ struct TesonScript {
   void (*weights_sha256)();
   void (*flip_bit)(std::uint64_t key);
   void (*clean_up)();
+  // train::LaneMemory. The first two store their result in `buffer`.
+  void (*take_buffer)(float** buffer);
+  void (*offload_if_full)(float** buffer);
+  void (*free_buffer)(float* buffer);
 };
 
 struct TesonRound {
@@ -50,7 +55,7 @@ struct TesonStanding {
 namespace teson::python {
 namespace {
 
-struct PythonScript final : train::Script {
+struct PythonScript final : train::Script, train::LaneMemory {
   Result<std::string> compute(const train::Item& item) override {
     calls->compute(&item);
     return std::exchange(answer(), {});
@@ -81,6 +86,17 @@ struct PythonScript final : train::Script {
   Result<std::string> weights_sha256() override {
     calls->weights_sha256();
     return answer();
+  }
+
+  LaneMemory* lane_memory() override { return device.arrays->on_device() ? this : nullptr; }
+  train::Array take() override {
+    float* buffer = nullptr;
+    calls->take_buffer(&buffer);
+    return {buffer, calls->free_buffer};
+  }
+  train::Array offload_if_full(float* buffer) override {
+    calls->offload_if_full(&buffer);
+    return {buffer, calls->free_buffer};
   }
 
   [[noreturn]] void exit(const Error& error) { rank.exit({error.kind, error.message + note}); }

@@ -56,6 +56,13 @@ def test_offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python(ca
     assert "overlap=False" in launch(case, "reads", [LOOP, "large", "reads"], status=2).text()
 
 
+def test_a_full_gpu_keeps_the_bits_of_plain_python(case):
+    command, kills = [LOOP, "many", "full"], ["kill:replica=1,step=2,phase=vote"]
+    run = launch(case, "run", command, WAITING + AUDITED, replicas=2, inject=kills, options=SHARDS)
+    assert plain_result(command) in run.text() and "is back" in run.text(), run.text()
+    assert run.text().count("wait in host memory") == 1, run.text()
+
+
 @pytest.mark.alone  # It expects the first GPUs to be free.
 def test_settings_are_the_scripts_but_no_kernel_is_chosen_by_timing(case):
     command = [LOOP, "settings", "autotuned"]
@@ -143,13 +150,45 @@ def test_llama_8b_on_shards_beside_fsdp2(case):
         return {"peak": 1e9 * float(peak)} | {name: float(value) for name, value in pairs}
 
     for shards in (8, 64):
-        own, peer = count("teson", shards), count("fsdp2", shards)
-        # The reserved gradient, checkpointed activations in fp32 and not bf16, and a head in bf16.
-        assert own["peak"] < peer["peak"] + 4 * 8.03e9 / shards + 2 * 4096 * (32 * 4096 + 128256)
+        own, peer = count("teson", shards), count("torch", shards)
+        # Checkpointed activations in fp32 and not bf16, and a head in bf16.
+        assert own["peak"] < peer["peak"] + 2 * 4096 * (32 * 4096 + 128256)
         assert own["launches"] <= 1.2 * peer["launches"] and own["syncs"] <= 12
         assert own["gathered_bytes"] <= 1.15 * peer["gathered_bytes"]
         assert own["reduced_elements"] == peer["reduced_elements"]
         assert own.get("other_bytes_between_nodes", 0) < 1e6
+
+
+def smallest_gpu(case, trace):
+    command, env = [PYTHON, SCRIPTS / "smallest_gpu.py", trace], os.environ | environment(hollow=1)
+    return int(subprocess.check_output(command, env=env, cwd=case.folder, timeout=600))
+
+
+def peak_in(text):
+    return max(map(float, re.findall(r"PEAK \d (\S+)", text)))
+
+
+@pytest.mark.parametrize("accumulation", [1, 8, 32])
+@pytest.mark.parametrize("peer", ["fsdp", "ddp"])
+def test_what_fits_under_pytorch_fits_here(case, peer, accumulation):
+    # DDP's gradients have the weights' dtype and ours do not, so bf16 is the harder case.
+    dtype = "float32" if peer == "fsdp" else "bfloat16"
+    command = [SCRIPTS / "llama_8b.py", dtype, 4096, peer, "layers=8", "steps=2"]
+    command.append(f"accumulation={accumulation}")
+    peers_peak = peak_in(one_rank(case, "torch", 2, *command, "trace=trace"))
+    needed = smallest_gpu(case, "trace")
+    print(f"{peer}, {accumulation}: a peak of {peers_peak} GB on a GPU of {needed / 1e9:.1f}")
+
+    replicas = 1 if peer == "fsdp" else 2
+    sets = ["checkpoint.interval=off", f"cluster.min_replicas={replicas}"]
+    # This case misses 1.1: FSDP2's gradients appear one by one, and fill the holes of its cache.
+    ratio = 1.2 if (peer, accumulation) == ("fsdp", 1) else 1.1
+    controls = {"hollow": 1, "mib": int(ratio * needed) >> 20}
+    options = ["--lanes=2", f"--shards={2 // replicas}"]
+    run = launch(case, "run", command, sets, controls, replicas=replicas, options=options)
+    print(f"teson: a peak of {peak_in(logs(run))} GB")
+    assert not run.summary()["failures"], run.text()
+    assert run.text().count("wait in host memory") == (accumulation > 1), run.text()
 
 
 def test_a_trainer_logs_the_losses_of_plain_python_also_when_some_are_not_finite(case):

@@ -212,7 +212,7 @@ Result<Values> CatchUp::replay() {
   if (logged.sample.has_value()) {
     TESON_TRY(own, step_.compute_sample(logged.sample->wave));
   }
-  TESON_TRY_VOID(replica_.take_gradient(step_.adopt_sum(record.memory.get()), logged.values));
+  TESON_TRY_VOID(step_.adopt_sum(record.memory.get(), logged.values));
   counters() = record.head.counters;
   if (logged.sample) TESON_TRY_VOID(expect_same(claims_of(own), claims_of(*logged.sample)));
   return std::move(logged.values);

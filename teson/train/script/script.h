@@ -13,6 +13,8 @@
 
 namespace teson::train {
 
+class LaneMemory;
+
 /// What workers must agree on: lines of a name, a tab and a value, in the same order everywhere.
 /// Those of a round begin with "call", a place in the script. That is only for messages, since an
 /// edit of the script moves its lines under a replacement.
@@ -45,7 +47,7 @@ struct Item {
   std::size_t index = 0;
   /// How many ranks have an item: the first ones. The others only serve their shard.
   int ranks = 1;
-  /// In a step: this rank's shard of the sum over those ranks, in the memory of Arrays.
+  /// In a step: this rank's shard of the sum over those ranks. Null with a LaneMemory.
   float* gradient = nullptr;
   bool is_first = false;  ///< in its lane: it writes all of `gradient`, and later ones add to it
   GradientListener* listener = nullptr;  ///< set if the all-reduce may overlap it
@@ -74,8 +76,10 @@ class Script {
 
   /// Returns the item's value. It changes no state, and may be asked for the same item again.
   virtual Result<std::string> compute(const Item& item) = 0;
-  /// Takes a committed gradient, which is valid only during the call. On a device it is intact
-  /// when the round ends, and from then on the script may use its memory until the next step.
+  /// A script on a device must have one, and any other must not.
+  virtual LaneMemory* lane_memory() { return nullptr; }
+  /// Takes a committed gradient, which is valid only during the call. One from a LaneMemory is the
+  /// script's from then on, which keeps it intact until its next item or the end of the round.
   virtual Result<StepMetrics> take_gradient(const float* sum, const Values& values) = 0;
   /// A digest of each object's tensors: all of them, or a part as for Participant::digest.
   virtual Result<Claims> digests(bool whole) = 0;

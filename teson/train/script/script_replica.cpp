@@ -10,6 +10,7 @@
 #include "teson/base/random.h"
 #include "teson/train/recovery/checkpoint_meta.h"
 #include "teson/train/recovery/state_loan.h"
+#include "teson/train/step/lane_memory.h"
 
 namespace teson::train {
 namespace {
@@ -85,7 +86,8 @@ Result<std::string> ScriptReplica::compute(const Item& item) const {
   return in_script([&] {
     membership_->set_phase(quorum::Phase::item);
     const std::chrono::milliseconds heartbeat(config_.cluster.heartbeat_ms);
-    if (item.gradient != nullptr) active_until_ = now() + microbatch_heartbeats_max * heartbeat;
+    if (round_->kind == Round::Kind::step)
+      active_until_ = now() + microbatch_heartbeats_max * heartbeat;
     return script_.compute(item);
   });
 }
@@ -107,7 +109,6 @@ Result<ItemValues> ScriptReplica::compute_wave(int wave, Item first) const {
     TESON_TRY(values[index], compute(item));
   }
   if (!has_lane) values.clear();
-  buffer().write_totals({}, first.gradient);
   return values;
 }
 
@@ -143,6 +144,8 @@ Result<std::uint64_t> ScriptReplica::digest(bool whole) const {
 Result<std::uint64_t> ScriptReplica::recompute(int wave, float* gradient, bool distort,
                                                const OnProgress&) const {
   TESON_TRY_VOID(compute_wave(wave, {.gradient = gradient, .is_audit = true}));
+  const Array taken = gradient == nullptr ? lane_memory()->take() : Array();
+  if (taken) gradient = taken.get();
   if (distort) buffer().distort(gradient);
   return digest_of(arrays_, {gradient, round_->elements});
 }

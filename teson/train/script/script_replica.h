@@ -44,6 +44,7 @@ class ScriptReplica final : public Participant {
   /// A replica computes the lanes of a wave together, one on each rank.
   int waves() const { return (lanes() + group_.size() - 1) / group_.size(); }
   GradientBuffer buffer() const { return {arrays_, round_->elements, 0}; }
+  LaneMemory* lane_memory() const { return script_.lane_memory(); }
 
   Result<std::string> compute(const Item& item) const;
   /// Computes the items of this rank's lane. `first` has what they share; only the last gets its

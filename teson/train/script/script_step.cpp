@@ -1,7 +1,6 @@
 #include "teson/train/script/script_step.h"
 
 #include <algorithm>
-#include <bit>
 #include <utility>
 
 #include <fmt/format.h>
@@ -20,7 +19,7 @@ ScriptStep::ScriptStep(ScriptReplica& replica, Membership& membership,
       membership_(membership),
       options_(options),
       holders_(holders),
-      gradients_(replica.arrays(), 0, 1),
+      gradients_(replica.arrays(), 0, 1, replica.lane_memory()),
       voter_(replica, membership, options),
       auditor_(replica, membership, options, gradients_, voter_) {}
 
@@ -45,19 +44,13 @@ Result<void> ScriptStep::begin_epoch() {
 
 void ScriptStep::prepare_buffers() {
   gradients_.reshape(replica_.buffer().elements(), replica_.waves());
-  if (!replica_.arrays().on_device()) return;
-  const int replicas = replica_.config().cluster.replicas;
-  const auto share = static_cast<std::size_t>((replica_.waves() + replicas - 1) / replicas);
-  gradients_.reserve(static_cast<std::size_t>(std::bit_width(share)));
 }
 
-const float* ScriptStep::adopt_sum(const float* leaders) {
-  prepare_buffers();
-  if (!replica_.arrays().on_device()) return leaders;
-  float* const sum = gradients_.begin_lane();
-  replica_.arrays().write({leaders, replica_.round().elements}, sum);
-  gradients_.finish_lane(0);
-  return sum;
+Result<StepMetrics> ScriptStep::adopt_sum(const float* leaders, const Values& values) {
+  if (!replica_.arrays().on_device()) return replica_.take_gradient(leaders, values);
+  const Array sum = replica_.lane_memory()->take();
+  replica_.arrays().write({leaders, replica_.round().elements}, sum.get());
+  return replica_.take_gradient(sum.get(), values);
 }
 
 void ScriptStep::begin(bool is_witness) {
@@ -164,6 +157,8 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
                                          [=, this] { return overlap_on_device(wave); });
     }
     TESON_TRY(ItemValues values, replica_.compute_wave(wave, item));
+    item.gradient = gradients_.open_lane();
+    replica_.buffer().write_totals({}, item.gradient);
     const auto overlapped = on_device ? on_device->end() : Result<void>();
     if (distort) replica_.buffer().distort(item.gradient);
     if (std::exchange(needs_sample_, false))
@@ -208,7 +203,7 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
   committed_ = committed;
   options_.inject(outcome.step, job::FaultPhase::apply);
   TESON_TRY(const StepMetrics metrics, replica_.take_gradient(reducer_->sum(), values_));
-  if (!replica_.arrays().on_device()) gradients_.clear();
+  gradients_.clear();
   state.updates = ++state.step;
   state.chain = quorum::chain_next(state.chain, outcome);
   state.tokens += metrics.tokens;

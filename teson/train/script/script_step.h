@@ -24,8 +24,7 @@ struct GradientSample {
 /// An item can be computed only while the script is in its round. So audits take place before a
 /// step's lanes and after its vote, not after its update.
 ///
-/// On a device it reserves the gradient buffers of a job that has all its replicas, and never takes
-/// more. The all-reduce runs in place, and what else would need a buffer offloads one to the host.
+/// On a device the gradient buffers are the script's (LaneMemory), and the all-reduce runs in place.
 class ScriptStep {
  public:
   ScriptStep(ScriptReplica& replica, Membership& membership, const TrainerOptions& options,
@@ -46,8 +45,8 @@ class ScriptStep {
   bool has_diverged() const { return has_diverged_; }  ///< the step that was applied last
   /// After the vote. On a device, an audit that can wait precedes the next step's lanes instead.
   Result<void> audit_if_due(bool is_last);
-  /// For a follower: takes the leader's sum from host memory, and returns it as `sum` would.
-  const float* adopt_sum(const float* leaders);
+  /// For a follower: gives the script the leader's sum, which is in host memory.
+  Result<StepMetrics> adopt_sum(const float* leaders, const Values& values);
   /// Of a witness: the first wave that this replica has computed. There is none without audits,
   /// since gradients then need not be repeatable.
   const std::optional<GradientSample>& sample() const { return sample_; }

@@ -47,8 +47,9 @@ Result<GradientListener*> GradientReducer::overlap(const Column& column,
   return attempt([&]() -> Result<GradientListener*> {
     if (!stream_) stream_ = replica_.arrays().open_side_stream();
     is_computing_ = true;
+    float* const place = options_.overlaps_in_place ? gradients.open_lane() : nullptr;
     start(column, epoch, quorum::nodes_by_member(epoch, step()), gradients.parts_after(wave),
-          options_.overlaps_in_place ? gradients.open_lane() : nullptr);
+          place);
     overlapped_in_ = epoch.epoch;
     return &wave_.emplace(gradients, wave, *reduction_);
   });
@@ -82,7 +83,8 @@ Result<void> GradientReducer::reduce_in_place(const Column& column,
   const std::vector<bool> offloaded = gradients.offloaded();
   return attempt([&]() -> Result<void> {
     if (own.empty()) {
-      sum_ = gradients.begin_lane();
+      gradients.begin_lane();
+      sum_ = gradients.open_lane();
       gradients.finish_lane(0);
     } else {
       sum_ = *(own.begin() + (std::ranges::find(offloaded, false) - offloaded.begin()));

@@ -7,41 +7,48 @@
 
 namespace teson::train {
 
-LaneGradients::LaneGradients(Arrays& arrays, std::size_t elements, int lanes)
-    : arrays_(arrays), elements_(elements), lanes_(lanes) {}
-
-void LaneGradients::reserve(std::size_t buffers) {
-  for (; reserved_ < buffers; ++reserved_)
-    spare_.push_back(arrays_.allocate(elements_));
-}
+LaneGradients::LaneGradients(Arrays& arrays, std::size_t elements, int lanes, LaneMemory* memory)
+    : arrays_(arrays), elements_(elements), lanes_(lanes), memory_(memory) {}
 
 // Lanes mostly come in order, so the first node is the last to be needed.
-void LaneGradients::offload_one() {
-  auto& [first, held] =
-      *std::ranges::find_if(nodes_, [](const auto& each) { return !each.second.is_offloaded; });
-  Array copy = host_arrays({})->allocate(elements_);
-  arrays_.read(held.values.get(), {copy.get(), elements_});
-  spare_.push_back(std::exchange(held.values, std::move(copy)));
-  held.is_offloaded = true;
-  displaced_ = first;
+void LaneGradients::make_room() {
+  for (auto& [first, held] : nodes_) {
+    if (held.is_offloaded) continue;
+    if (Array copy = memory_->offload_if_full(held.values.get())) {
+      held = {held.node, std::move(copy), /*is_offloaded=*/true};
+      displaced_ = first;
+    }
+    return;
+  }
+}
+
+void LaneGradients::recycle(Array buffer) {
+  if (buffer && memory_ == nullptr) spare_.push_back(std::move(buffer));
 }
 
 float* LaneGradients::begin_lane() {
   TESON_CHECK(!open_);
-  displaced_.reset();
-  if (spare_.empty() && reserved_ > 0) offload_one();
+  merged_begin_ = merged_end_ = 0;
+  if (memory_ != nullptr) {
+    make_room();
+    return nullptr;
+  }
   if (spare_.empty()) spare_.push_back(arrays_.allocate(elements_));
   open_ = std::move(spare_.back());
   spare_.pop_back();
-  merged_begin_ = merged_end_ = 0;
+  return open_.get();
+}
+
+float* LaneGradients::open_lane() {
+  if (!open_) open_ = memory_->take();
   return open_.get();
 }
 
 void LaneGradients::drop_lane() {
-  if (!open_) return;
-  if (!displaced_) return spare_.push_back(std::move(open_));
+  if (!displaced_) return recycle(std::move(open_));
   Held& held = nodes_.at(*displaced_);
-  arrays_.write({held.values.get(), elements_}, open_.get());
+  displaced_.reset();
+  arrays_.write({held.values.get(), elements_}, open_lane());
   held = {held.node, std::move(open_)};
 }
 
@@ -85,10 +92,9 @@ void LaneGradients::finish_lane(int lane) {
   const Merge merge = merge_of(lane);
   add_siblings(merge, 0, merged_begin_);
   add_siblings(merge, merged_end_, elements_);
-  for (const int sibling : merge.siblings) {
-    Held held = std::move(nodes_.extract(sibling).mapped());
-    if (!held.is_offloaded) spare_.push_back(std::move(held.values));
-  }
+  for (const int sibling : merge.siblings)
+    recycle(std::move(nodes_.extract(sibling).mapped().values));
+  displaced_.reset();
   nodes_.emplace(lanes_of(merge.node, lanes_).first, Held{merge.node, std::move(open_)});
 }
 
@@ -133,14 +139,13 @@ std::vector<float*> LaneGradients::parts_after(int lane) const {
 void LaneGradients::clear() {
   drop_lane();
   for (auto& [first, entry] : nodes_)
-    if (!entry.is_offloaded) spare_.push_back(std::move(entry.values));
+    recycle(std::move(entry.values));
   nodes_.clear();
 }
 
 void LaneGradients::free() {
   clear();
   spare_.clear();
-  reserved_ = 0;
 }
 
 void LaneGradients::reshape(std::size_t elements, int lanes) {

@@ -7,6 +7,7 @@
 
 #include "teson/base/lane_tree.h"
 #include "teson/train/arrays.h"
+#include "teson/train/step/lane_memory.h"
 
 namespace teson::train {
 
@@ -17,23 +18,20 @@ namespace teson::train {
 class LaneGradients {
  public:
   /// arrays: where the buffers lie; outlives this. elements: floats in each; lanes: leaves of the
-  /// tree.
-  LaneGradients(Arrays& arrays, std::size_t elements, int lanes);
-
-  /// Allocates so many buffers, and takes no others until free(). A lane that needs one more then
-  /// offloads a held node to host memory. The lane that was finished last always has its buffer.
-  void reserve(std::size_t buffers);
+  /// tree. With `memory`, buffers come from there and are freed as soon as possible, and a new lane
+  /// may offload a held node to the host. The lane that was finished last always has its buffer.
+  LaneGradients(Arrays& arrays, std::size_t elements, int lanes, LaneMemory* memory = nullptr);
 
   /// A buffer for the next lane's gradient, with undefined contents. Valid until finish_lane or
-  /// drop_lane.
+  /// drop_lane. Null with a LaneMemory, from which open_lane() takes it.
   float* begin_lane();
-  float* open_lane() const { return open_.get(); }
+  float* open_lane();
   /// Elements [begin, end) of that buffer are final for `lane`: merges them with the sums that are
   /// held, in place, ahead of finish_lane. Each later range must end where the previous one began.
   void merge_early(int lane, std::size_t begin, std::size_t end);
   /// The buffer of begin_lane now holds the whole gradient of `lane`.
   void finish_lane(int lane);
-  /// Forgets the lane that was begun. The sums that are held are as and where they were.
+  /// Forgets the lane that was begun. The sums that are held are as they were.
   void drop_lane();
 
   bool holds(int lane) const;
@@ -65,17 +63,18 @@ class LaneGradients {
   };
   Merge merge_of(int lane) const;
   void add_siblings(const Merge& merge, std::size_t begin, std::size_t end);
-  void offload_one();
+  void make_room();
+  void recycle(Array buffer);
 
   Arrays& arrays_;
   std::size_t elements_;
   int lanes_;
+  LaneMemory* memory_;
   std::map<int, Held> nodes_;  // by first lane
   Array open_;
   std::size_t merged_begin_ = 0, merged_end_ = 0;  // of open_, by merge_early
   std::vector<Array> spare_;
-  std::size_t reserved_ = 0;
-  std::optional<int> displaced_;  // the node whose buffer open_ is
+  std::optional<int> displaced_;  // the node that was offloaded for the open lane
 };
 
 }  // namespace teson::train

@@ -29,24 +29,47 @@ float tree_sum(int first, int width, int lanes, std::size_t i) {
 }
 
 void compute(LaneGradients& gradients, int lane) {
-  float* buffer = gradients.begin_lane();
+  gradients.begin_lane();
+  float* buffer = gradients.open_lane();
   for (std::size_t i = 0; i < elements; ++i)
     buffer[i] = value_of(lane, i);
   gradients.finish_lane(lane);
 }
+
+// Has room for a fixed number of buffers.
+struct SmallMemory final : LaneMemory {
+  explicit SmallMemory(std::uint64_t buffers) : room(buffers) {}
+
+  Array take() override {
+    EXPECT_GT(room--, 0U);
+    return {new float[elements], [this](const float* buffer) {
+              delete[] buffer;
+              ++room;
+            }};
+  }
+  Array offload_if_full(float* buffer) override {
+    if (room > 0) return {};
+    Array copy = host_arrays({})->allocate(elements);
+    std::copy_n(buffer, elements, copy.get());
+    return copy;
+  }
+
+  std::uint64_t room;
+};
 
 class LaneGradientsTest : public testing::Test {
  protected:
   const std::unique_ptr<Arrays> arrays_ = host_arrays(test::serial_kernels());
 };
 
-TEST_F(LaneGradientsTest, a_dropped_lane_gives_a_reserved_buffer_back_to_the_node_that_had_it) {
-  LaneGradients gradients(*arrays_, elements, 8);
-  gradients.reserve(1);
+TEST_F(LaneGradientsTest, a_dropped_lane_gives_its_buffer_to_the_node_that_it_has_offloaded) {
+  SmallMemory memory(1);
+  LaneGradients gradients(*arrays_, elements, 8, &memory);
   compute(gradients, 0);
-  float* const only = gradients.parts()[0];
   compute(gradients, 5);
-  ASSERT_EQ(gradients.begin_lane(), only);
+  ASSERT_EQ(gradients.begin_lane(), nullptr);
+  EXPECT_EQ(memory.room, 1U);
+  float* const only = gradients.open_lane();
   std::fill_n(only, elements, 0.0F);
   gradients.drop_lane();
   EXPECT_EQ(gradients.offloaded(), std::vector({true, false}));
@@ -66,8 +89,8 @@ TEST_F(LaneGradientsTest, any_order_of_lanes_gives_the_bits_of_the_tree) {
       CounterRandom random({seed, static_cast<std::uint64_t>(lanes)});
       for (std::size_t i = order.size(); i > 1; --i)
         std::swap(order[i - 1], order[random.below(i)]);
-      LaneGradients gradients(*arrays_, elements, lanes);
-      gradients.reserve(seed % 3);
+      SmallMemory memory(seed % 3);
+      LaneGradients gradients(*arrays_, elements, lanes, memory.room > 0 ? &memory : nullptr);
       for (const int lane : order)
         compute(gradients, lane);
       ASSERT_EQ(gradients.nodes(), std::vector{root_of(lanes)});

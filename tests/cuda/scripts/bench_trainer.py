@@ -14,7 +14,7 @@ sets += ["train.device=cuda", "cluster.shards=2", "batch.lanes=2", "data.corpus=
 config = output_of("config", "job.toml", *(f"--set={s}" for s in bench._settings("") + sets))
 own = bench._train_script(config, folder / "own", True)
 assert "--shards 2 takes the place" in (folder / "own.log").read_text()
-one_rank = [sys.executable, pathlib.Path(__file__).with_name("one_rank.py"), "fsdp2", "2"]
+one_rank = [sys.executable, pathlib.Path(__file__).with_name("one_rank.py"), "torch", "2"]
 bench._run = lambda command, *rest: run([*one_rank, *command[-3:]], *rest)
 peer = bench._train_script(config, folder / "peer", False)
 print(own, peer)

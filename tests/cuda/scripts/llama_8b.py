@@ -1,5 +1,9 @@
-"""llama_8b.py DTYPE TOKENS [fsdp]: trains Llama 3 8B on hollow memory, and measures each step."""
+"""llama_8b.py DTYPE TOKENS [fsdp] [layers=N] [accumulation=N] [steps=N] [trace=FILE]
 
+Trains Llama 3 8B on hollow memory, and measures each step.
+"""
+
+import json
 import sys
 import time
 
@@ -27,17 +31,42 @@ class Peaks(hf.TrainerCallback):
     def on_train_begin(self, *_, **__):
         self.began = time.process_time()
         torch.cuda.reset_peak_memory_stats()
+        if "trace" in given:  # It starts here, since FSDP2 has had the whole model on its GPU.
+            torch.cuda.synchronize()
+            torch.cuda.empty_cache()
+            events.extend(
+                (block["address"], block["requested_size"], segment["stream"])
+                for segment in torch.cuda.memory_snapshot()
+                for block in segment["blocks"]
+                if block["state"] != "inactive"
+            )
+            torch.cuda.memory._record_memory_history(context=None)
 
 
+given = dict(each.split("=") for each in sys.argv[3:] if "=" in each)
+events = []
 config = hf.LlamaConfig(vocab_size=128256, intermediate_size=14336, num_key_value_heads=8)
+config.num_hidden_layers = int(given.get("layers", 32))
 with torch.device("cuda"):
     model = hf.AutoModelForCausalLM.from_config(config, dtype=getattr(torch, sys.argv[1]))
 model.activation_checkpointing_enable()
 options = dict(per_device_train_batch_size=1, save_strategy="no", disable_tqdm=True)
 options["fsdp"] = "fsdp" in sys.argv or None
+options["gradient_accumulation_steps"] = int(given.get("accumulation", 1))
+if options["fsdp"]:  # By default, FSDP2 would accumulate unsharded gradients.
+    options["accelerator_config"] = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
 # The census reads tensors around steps 1, 2, 4 and so on, so the sixth is the first ordinary one.
-steps = 6 if "fsdp" in sys.argv else 5
+steps = int(given.get("steps", 6 if "fsdp" in sys.argv else 5))
 arguments = hf.TrainingArguments("out", bf16=True, max_steps=steps, **options)
 ids = torch.arange(int(sys.argv[2]))
 data = [dict(input_ids=ids, labels=ids)] * 1024
 hf.Trainer(model, arguments, train_dataset=data, callbacks=[Peaks]).train()
+if "trace" in given:  # for smallest_gpu.py
+    signs = {"alloc": 1, "free_completed": -1}
+    events += [
+        (each["addr"], signs[each["action"]] * each["size"], each["stream"])
+        for each in torch.cuda.memory._snapshot()["device_traces"][0]
+        if each["action"] in signs
+    ]
+    with open(given["trace"], "w") as file:
+        json.dump(events, file)

@@ -9,7 +9,7 @@ import torch
 
 import teson
 from teson.common import devices
-from teson.launch.step import gpu_memory
+from teson.launch.step import gpu_memory, lane_memory
 
 devices.STAGED_BYTES = 10_000  # so that tensors take several chunks
 has = set(sys.argv[1:])
@@ -22,6 +22,8 @@ if "unreplaced" in has:
     stand_ins.no_replacement()
 if "large" in has:
     gpu_memory.LARGE_GRADIENT_SHARE = 0
+if "full" in has:
+    lane_memory.USABLE_SHARE = 0
 kernel = stand_ins.autotuned() if "autotuned" in has else torch.clone
 kernel = stand_ins.atomics if "atomics" in has else kernel
 

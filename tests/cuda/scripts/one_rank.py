@@ -1,7 +1,7 @@
-"""one_rank.py teson|fsdp2 RANKS SCRIPT...: rank 0 of a sharded Trainer, on hollow memory.
+"""one_rank.py teson|torch RANKS SCRIPT...: rank 0 of a distributed Trainer, on hollow memory.
 
 Its peers are imagined to do what it does. Tesón's native side is left out, and with it the NCCL
-calls, the sums' kernels and all buffers but one gradient. FSDP2 has a fake process group.
+calls, the sums' kernels and all buffers but one gradient. FSDP2 and DDP have a fake process group.
 """
 
 import json
@@ -25,7 +25,7 @@ def as_teson():
     from teson.launch.integrations.gpu_libraries import adapt_gpu_libraries
     from teson.launch.integrations.imports import adapt_libraries
     from teson.launch.runtime import process
-    from teson.launch.step import rounds, sharding
+    from teson.launch.step import lane_memory, rounds, sharding
 
     class Group(sharding.ShardGroup):
         def _exchange_requests(self, request, schedule):
@@ -57,17 +57,17 @@ def as_teson():
             stand_ins.counts()[1] += not only_device_waits
 
     class Workers(rounds.Workers):
-        may_restart, flat = True, None
+        may_restart = True
 
         def run(self, round_):
             self.sharding.barrier()
             round_.item_digests()
-            if round_.take_gradient and self.flat is None:
-                self.flat = torch.empty(round_.elements, device=self.device)
-            item = rounds.Item(0, self.flat, True, None, ranks)
+            lane = rounds.LaneBuffer(lambda: lane_memory.allocate(round_.elements, self.device))
+            item = rounds.Item(0, lane, True, None, ranks)
             values = [round_.compute(item)] * len(round_.items)
             if round_.take_gradient:
-                round_.take_gradient(self.flat, values)
+                round_.take_gradient(lane.flat, values)
+                lane.release()
                 self.step += 1
             self.sharding.barrier()
             return values
@@ -81,8 +81,9 @@ def as_teson():
     adapt_libraries(0, is_sharded=True)
 
 
-def as_fsdp2():
+def as_torch():
     import stand_ins
+    from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
     from torch.testing._internal.distributed.fake_pg import FakeStore
 
     gather, reduce = torch.distributed.all_gather_single, torch.distributed.reduce_scatter_single
@@ -95,6 +96,14 @@ def as_fsdp2():
         stand_ins.tally["reduced_elements"] += ranks * output.numel()
         return reduce(output, *others, **keywords)
 
+    ddp = torch.nn.parallel.DistributedDataParallel
+    initialize = ddp.__init__
+
+    def without_all_reduce(self, *arguments, **keywords):  # The fake one returns no tensor.
+        initialize(self, *arguments, **keywords)
+        self.register_comm_hook(None, noop_hook)
+
+    ddp.__init__ = without_all_reduce
     torch.distributed.all_gather_single = all_gather
     torch.distributed.reduce_scatter_single = reduce_scatter
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(ranks))
@@ -102,5 +111,5 @@ def as_fsdp2():
     torch.backends.cuda.enable_cudnn_sdp(False)  # The mock has no cuDNN.
 
 
-{"teson": as_teson, "fsdp2": as_fsdp2}[side]()
+{"teson": as_teson, "torch": as_torch}[side]()
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -78,6 +78,9 @@ CALLBACKS = {
     "on_weights_sha256": CFUNCTYPE(None),
     "on_flip_bit": CFUNCTYPE(None, c_uint64),
     "on_clean_up": CFUNCTYPE(None),
+    "on_take_buffer": CFUNCTYPE(None, POINTER(c_pointer)),
+    "on_offload_if_full": CFUNCTYPE(None, POINTER(c_pointer)),
+    "on_free_buffer": CFUNCTYPE(None, c_pointer),
 }
 
 

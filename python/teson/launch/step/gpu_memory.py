@@ -12,18 +12,21 @@ import torch
 from teson.common.devices import tensor_at
 from teson.launch import Refusal
 
+from .lane_memory import allocate
+
 # Shares of a GPU's memory.
 LARGE_GRADIENT_SHARE = 1 / 8
 _STATE_SHARE_MAX = 0.6  # The rest is for activations.
-_borrowed: weakref.WeakSet[Any] = weakref.WeakSet()  # storages
+# Storages, each of which keeps the sum alive.
+_borrowed: weakref.WeakKeyDictionary[Any, torch.Tensor] = weakref.WeakKeyDictionary()
 
 
 def capacity(device: torch.device) -> int:
     return int(torch.cuda.get_device_properties(device).total_memory)
 
 
-def is_large(gradient: torch.Tensor) -> bool:
-    return gradient.is_cuda and gradient.nbytes > LARGE_GRADIENT_SHARE * capacity(gradient.device)
+def is_large(elements: int, device: torch.device) -> bool:
+    return device.type == "cuda" and 4 * elements > LARGE_GRADIENT_SHARE * capacity(device)
 
 
 def borrow(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
@@ -31,23 +34,23 @@ def borrow(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     gradient = tensor_at(summed.data_ptr(), summed.numel(), dtype, summed.device).view_as(summed)
     if dtype != summed.dtype:
         gradient.copy_(summed.to(dtype))
-    _borrowed.add(gradient.untyped_storage())
+    _borrowed[gradient.untyped_storage()] = summed
     return gradient.detach()
 
 
 def give_back() -> None:
     """Before the next step, moves the gradients that the script still holds to other memory."""
-    while _borrowed:
-        storage = _borrowed.pop()
+    for storage in list(_borrowed):
         storage._swap_data_ptr_(storage.clone())
+    _borrowed.clear()
 
 
-def check_room(device: torch.device, buffers: int, elements: int, advice: str) -> None:
-    """Raises Refusal unless so many fp32 gradients fit beside what is allocated."""
+def check_room(device: torch.device, elements: int, advice: str) -> None:
+    """Raises Refusal unless an fp32 gradient fits beside what is allocated."""
     try:
-        _ = [torch.empty(4 * elements, dtype=torch.uint8, device=device) for _ in range(buffers)]
+        allocate(elements, device)
     except torch.OutOfMemoryError:
-        size = 4 * buffers * elements / 1e9
+        size = 4 * elements / 1e9
         raise Refusal(f"the GPU has no room for {size:.1f} GB of gradients. {advice}") from None
 
 
@@ -62,13 +65,12 @@ def check_host(tensors: Iterable[torch.Tensor], shards: int, usable: int) -> Non
         )
 
 
-def advice(tensors: Iterable[torch.Tensor], device: torch.device, waves: int, shards: int) -> str:
-    """Says what to do about a lack of memory. `waves`: of one replica in a step."""
+def advice(tensors: Iterable[torch.Tensor], device: torch.device, shards: int) -> str:
+    """Says what to do about a lack of memory."""
     sizes = [(each.nbytes, each.numel() * each.requires_grad) for each in tensors]
 
     def state(count: int) -> float:
-        buffers = (-(-waves * shards // count)).bit_length()
-        return sum(3 * size + 4 * buffers * n if n else size for size, n in sizes) / count
+        return sum(3 * size + 4 * n if n else size for size, n in sizes) / count
 
     enough = shards
     while state(enough) > _STATE_SHARE_MAX * capacity(device):

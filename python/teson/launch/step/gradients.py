@@ -86,9 +86,10 @@ class FlatGradients:
     only once an item has shown that the script leaves each gradient as autograd has first made
     it."""
 
-    def __init__(self, names: TensorNames, may_overlap: bool | None) -> None:
+    def __init__(self, names: TensorNames, may_overlap: bool | None, device: torch.device) -> None:
         """`may_overlap` is None while that is not known."""
         self.may_overlap = may_overlap
+        self._device = device
         self._parameters = list(names)
         self._names = list(names.values())
         for parameter, name in names.items():
@@ -131,9 +132,11 @@ class FlatGradients:
         return flat.as_strided(shape, row_major(shape, flat.dtype).stride(), offset)
 
     @torch.no_grad()
-    def _store(self, item: Item, flat: torch.Tensor, indices: list[int]) -> None:
-        """Adds these parameters' `.grad` to `flat`. A lane's first item overwrites it instead, and
+    def _store(self, item: Item, indices: list[int]) -> None:
+        """Adds these parameters' `.grad` to the lane. Its first item overwrites it instead, and
         zeroes the padding and the gradients that are missing."""
+        assert item.gradient is not None
+        flat = item.gradient.flat
         by_dtype: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         gaps = []
         for index in indices:
@@ -161,16 +164,16 @@ class FlatGradients:
     def collecting(self, item: Item) -> Iterator[list[int]]:
         """Surrounds an item, and leaves `.grad` as it was, since an audit follows its step's sum.
         Afterwards, the list has the parameters that got no gradient."""
-        flat = item.gradient
         listener = item.listener if self.may_overlap else None
-        assert flat is not None
+        if item.gradient and item.is_first:
+            item.gradient.release()
         seen: dict[int, tuple[torch.Tensor, int]] = {}  # each gradient and its version, in its hook
         unused: list[int] = []
         earlier = self._exchange([None] * len(self._parameters))
         # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
-        frees = self.may_overlap is not False and gpu_memory.is_large(flat)
+        frees = self.may_overlap is not False and gpu_memory.is_large(self.elements, self._device)
 
-        stream = torch.cuda.current_stream() if listener and flat.is_cuda else None
+        stream = torch.cuda.current_stream() if listener and self._device.type == "cuda" else None
         waiting: list[int] = []  # parameters whose gradients are final, but not stored yet
         waiting_elements = 0
 
@@ -182,13 +185,13 @@ class FlatGradients:
                 return
             final = []
             if frees and not parameter.grad.is_sparse:
-                self._store(item, flat, final := [index])
+                self._store(item, final := [index])
                 parameter.grad = SentGradient.of(parameter)
             elif listener:
                 waiting.append(index)
                 waiting_elements += parameter.numel()
                 if waiting_elements >= _STORED_ELEMENTS:
-                    self._store(item, flat, final := waiting.copy())
+                    self._store(item, final := waiting.copy())
                     waiting[:] = []
                     waiting_elements = 0
             seen[index] = parameter.grad, parameter.grad._version
@@ -225,7 +228,7 @@ class FlatGradients:
                 waiting.append(index)
             if gradient is None:
                 unused.append(index)
-        self._store(item, flat, waiting)
+        self._store(item, waiting)
         self._exchange(earlier)
 
     @torch.no_grad()

@@ -30,7 +30,8 @@ from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import gpu_memory
-from .rounds import Claims, Item, Round, Script, T, Workers
+from .lane_memory import LaneMemory
+from .rounds import Claims, Item, LaneBuffer, Round, Script, T, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
 
@@ -72,20 +73,22 @@ class Quorum(Workers):
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
         self._is_gpu = self.device.type == "cuda"
+        host_bytes = self._library.teson_script_host_memory() // min(self.count, 8)
+        self._memory = LaneMemory(self, host_bytes)
         self._must_repeat = self._is_gpu and config["cluster.audit_cost"] > 0
         if self._is_gpu and (count := torch.cuda.device_count()) != 1:
             raise Refusal(
                 f"a worker sees {count} GPUs; the script must not change which are visible"
             )
 
-    def check_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
+    def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
+        self._memory.begin_step(elements, waves=-(-min(items, self.lanes_max) // self.count))
         if self._is_gpu and not self._process.memory_advice:
-            waves = -(-min(items, self.lanes_max) // self.count)
-            advice = gpu_memory.advice(tensors, self.device, waves, self.shards)
+            advice = gpu_memory.advice(tensors, self.device, self.shards)
             self._process.memory_advice = advice
             gpu_memory.check_host(tensors, self.shards, self._library.teson_script_host_memory())
             if self._process.is_first_try:
-                gpu_memory.check_room(self.device, waves.bit_length(), elements, advice)
+                gpu_memory.check_room(self.device, elements, advice)
 
     def join(self, script: Script) -> ValueReader | None:
         self._barrier()
@@ -295,6 +298,8 @@ class Quorum(Workers):
         return call
 
     def _flat(self, address: int) -> torch.Tensor:
+        if address in self._memory.held:
+            return self._memory.held[address]
         return tensor_at(address, self._round.elements, torch.float32, self.device)
 
     def on_compute(self, pointer: Any) -> bytes:
@@ -305,7 +310,9 @@ class Quorum(Workers):
         if given.listener:
             on_final = partial(self._library.teson_script_final, given.listener)
             listener = SimpleNamespace(on_final=on_final)
-        gradient = self._flat(given.gradient) if given.gradient else None
+        gradient = self._memory.open if self._round.take_gradient else None
+        if given.gradient:
+            gradient = LaneBuffer(partial(self._flat, given.gradient))
         item = Item(given.index, gradient, given.is_first, listener, given.ranks)
         if self._must_repeat and self._round.repeat:
             self._must_repeat = False
@@ -314,7 +321,19 @@ class Quorum(Workers):
             if names:
                 self._report_unrepeatable(names)
         with self._process.output.item(given.is_audit):
-            return self._round.compute(item)
+            result = self._round.compute(item)
+        if gradient:
+            self._memory.end_pass()
+        return result
+
+    def on_take_buffer(self, buffer: Any) -> None:
+        buffer[0] = self._memory.hold(self._memory.open.flat)
+
+    def on_offload_if_full(self, buffer: Any) -> None:
+        buffer[0] = self._memory.offload_if_full(buffer[0])
+
+    def on_free_buffer(self, address: int) -> None:
+        self._memory.free(address)
 
     def _report_unrepeatable(self, names: list[str]) -> None:
         text = (

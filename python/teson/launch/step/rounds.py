@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -36,11 +37,26 @@ class GradientListener(Protocol):
     def on_final(self, begin: int, end: int) -> None: ...
 
 
+class LaneBuffer:
+    """A lane's flat fp32 gradient. It is made at its first use, when the logits have been freed."""
+
+    def __init__(self, make: Callable[[], torch.Tensor]) -> None:
+        self._make = make
+
+    @functools.cached_property
+    def flat(self) -> torch.Tensor:
+        return self._make()
+
+    def release(self) -> None:
+        """Precedes a pass that overwrites it."""
+        vars(self).pop("flat", None)
+
+
 class Item(NamedTuple):
     """One item for this worker to compute, and the buffer for its gradient (train::Item)."""
 
     number: int
-    gradient: torch.Tensor | None = None
+    gradient: LaneBuffer | None = None
     is_first: bool = False
     listener: GradientListener | None = None
     ranks: int = 1
@@ -120,7 +136,7 @@ class Workers:
     def boundary(self, rounds: int) -> None:
         """`rounds`: how many the run has had so far."""
 
-    def check_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
+    def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
         """Before a step: raises Refusal if its gradient does not fit beside the kept `tensors`."""
 
     def first_count(self) -> int:
@@ -177,7 +193,8 @@ class Workers:
                 return total(first, middle).add_(total(middle, end))
             gradient = torch.empty(round_.elements, dtype=torch.float32, device=self.device)
             numbers = range(first * count // lanes, end * count // lanes)
-            values.extend(round_.compute(Item(n, gradient, n == numbers[0])) for n in numbers)
+            buffer = LaneBuffer(lambda: gradient)
+            values.extend(round_.compute(Item(n, buffer, n == numbers[0])) for n in numbers)
             return gradient
 
         metrics = round_.take_gradient(total(0, lanes), values)

@@ -38,13 +38,14 @@ class ShardedGradients(FlatGradients):
         self,
         names: TensorNames,
         overlaps: bool,
+        device: torch.device,
         group: ShardGroup,
         dispatcher: ShardedDispatcher,
     ) -> None:
         self._group = group
         self._dispatcher = dispatcher
         self._experts = dispatcher.sliced_weights()
-        super().__init__(names, overlaps)
+        super().__init__(names, overlaps, device)
 
     def _shape_here(self, parameter: Any) -> torch.Size:
         storage = parameter.backing
@@ -79,7 +80,8 @@ class ShardedGradients(FlatGradients):
         """Starts a reduce-scatter into `item.gradient`. Workers without an item call it too."""
         assert item.gradient is not None
         self._item = item
-        self._flat = item.gradient
+        self._lane = item.gradient
+        self._lane.release()
         self._window = window
         self._own: dict[int, torch.Tensor] = {}  # that have not been sent
         self._news: list[tuple[int, bool]] = []  # and whether it is Remote
@@ -90,8 +92,12 @@ class ShardedGradients(FlatGradients):
         self._relayed: dict[int, torch.Tensor] = {}
         self._is_abandoned = False
         self._dispatcher.gradients.clear()
-        self._flat[self._offsets[-1] :].zero_()
-        self._trimmer = HeapTrimmer(self._flat.nbytes)
+        if not self._offsets[-1]:  # This worker owns nothing.
+            self._lane.flat.zero_()
+        self._trimmer = HeapTrimmer(4 * self.elements)
+
+    def _empty(self, count: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+        return torch.empty(count, dtype=dtype, device=self._device)
 
     @contextmanager
     def collecting(self, item: Item) -> Iterator[list[int]]:
@@ -120,7 +126,7 @@ class ShardedGradients(FlatGradients):
         self._expect_unsent(index)
         self._news.append((index, isinstance(gradient, RemoteGradient)))
         if not isinstance(gradient, RemoteGradient):
-            gradient = full_tensor(gradient.detach()).to_dense().reshape(-1).to(self._flat.device)
+            gradient = full_tensor(gradient.detach()).to_dense().reshape(-1).to(self._device)
             gradient = gradient.data  # It holds no other tensor alive.
         self._own[index] = gradient
         self._new_elements += gradient.numel()
@@ -148,7 +154,7 @@ class ShardedGradients(FlatGradients):
         """Puts undefined values in the place of gradients that the other workers expect."""
         for index, _ in offer:
             parameter = self._parameters[index]
-            self._own[index] = self._flat.new_empty(parameter.numel(), dtype=parameter.dtype)
+            self._own[index] = self._empty(parameter.numel(), dtype=parameter.dtype)
 
     def abandon(self) -> None:
         """Drops the rest of this wave's gradients, since it will be computed again."""
@@ -161,7 +167,7 @@ class ShardedGradients(FlatGradients):
         relayed = self._relayed
         self._relayed = {}
         for index, piece in relayed.items():
-            out = self._view(self._flat, index).view(-1)
+            out = self._view(self._lane.flat, index).view(-1)
             lanes = self._item.ranks
             self._dispatcher.reduce(self._parameters[index], piece, lanes, out, transfers)
             transfers.afterwards.append(partial(self._finish, index))
@@ -185,15 +191,14 @@ class ShardedGradients(FlatGradients):
         owners = self._storage(index).owners
         whole = self._own.pop(index, None)
         count = parameter.numel() // len(owners)
-        device = self._flat.device
         is_spare = whole is not None and _may_overwrite(whole)
         slices: Any = [whole] * len(owners)
         if whole is not None and len(owners) > 1:
             slices = torch.split(whole, count)
         for owner, own in zip(owners, slices):
-            out = self._flat.narrow(0, self._offsets[index], count) if rank == owner else None
+            out = self._lane.flat.narrow(0, self._offsets[index], count) if rank == owner else None
             if self._group.size > 2 and holders:
-                term = out if out is not None else own if is_spare else self._flat.new_empty(count)
+                term = out if out is not None else own if is_spare else self._empty(count)
                 # A worker without an item adds -0.0, which changes no bit.
                 nothing = 0.0 if rank < self._item.ranks else -0.0
                 transfers.reduce(term.fill_(nothing) if own is None else term.copy_(own), owner)
@@ -201,10 +206,13 @@ class ShardedGradients(FlatGradients):
                 out.zero_()
             elif out is not None:  # Between two workers it travels once, and in its own dtype.
                 other = None
-                if 1 - rank in holders:
+                if 1 - rank in holders and parameter.dtype == out.dtype:
+                    other = out  # The sum is made in place.
+                    transfers.receive(other, 1 - rank)
+                elif 1 - rank in holders:
                     other = transfers.receive_like(count, out.view(parameter.dtype), 1 - rank)
                 terms = (own, other) if rank == 0 else (other, own)
-                lanes = [zeros(count, device) if each is None else each for each in terms]
+                lanes = [zeros(count, self._device) if each is None else each for each in terms]
                 transfers.afterwards.append(partial(tree_sum, lanes[: self._item.ranks], out))
             elif own is not None:
                 transfers.send(own, owner)
@@ -229,11 +237,11 @@ class ShardedGradients(FlatGradients):
         for lane in group:
             if lane != rank and holders.get(lane) is False:
                 computed[lane] = transfers.receive_like(count, parameter, lane)
-        nothing = zeros(count, self._flat.device)
+        nothing = zeros(count, self._device)
         lanes = range(group.start, max(min(group.stop, self._item.ranks), group.start + 1))
         terms = [computed.get(lane, nothing) if lane in holders else nothing for lane in lanes]
         is_final = len(group) == self._group.size
-        out = self._view(self._flat, index).view(-1) if is_final else self._flat.new_empty(count)
+        out = self._view(self._lane.flat, index).view(-1) if is_final else self._empty(count)
         transfers.afterwards.append(partial(tree_sum, terms, out))
         if is_final:
             transfers.afterwards.append(partial(self._finish, index))
@@ -243,8 +251,8 @@ class ShardedGradients(FlatGradients):
     def _finish(self, index: int) -> None:
         begin, end = self._offsets[index : index + 2]
         if (padding := begin + self._shapes[index].numel()) < end:
-            self._flat[padding:end].zero_()
-        if self._flat.is_cpu:
-            self._trimmer.add((end - begin) * self._flat.itemsize)
+            self._lane.flat[padding:end].zero_()
+        if self._lane.flat.is_cpu:
+            self._trimmer.add((end - begin) * self._lane.flat.itemsize)
         if self._item.listener and begin < end:
             self._item.listener.on_final(begin, end)

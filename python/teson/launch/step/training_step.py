@@ -30,10 +30,10 @@ from teson.launch.state.values import (
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
-from . import findings, gpu_memory
+from . import findings, gpu_memory, lane_memory
 from .expert_routing import ExpertRouting
 from .gradients import FlatGradients
-from .rounds import Item, RoundKind, StepMetrics, Workers, is_power_of_two
+from .rounds import Item, LaneBuffer, RoundKind, StepMetrics, Workers, is_power_of_two
 from .sharded_gradients import ShardedGradients
 from .sharding import ParameterSharding
 from .side_effects import SideEffects
@@ -70,19 +70,21 @@ class TrainingStep:
         self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
         self._values: list[Any] = []
         self._changes: list[Changes] = []
-        self._take_later: Callable[[], None] | None = None
+        self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
+        self._take_later: Callable[[torch.Tensor], None] | None = None
         gpu_memory.give_back()
-        workers.check_memory(registry.tensors(), len(items), self.gradients.elements)
+        workers.plan_memory(registry.tensors(), len(items), self.gradients.elements)
 
     def _make_gradients(self, may_overlap: bool | None) -> FlatGradients:
         trainable = self._registry.trainable()
         sharding = self._sharding
+        device = self._workers.device
         if not any(parameter.numel() for parameter in trainable):
             raise Refusal(
                 f"{self._call} has no parameter to train; call job.keep(model=model) first"
             )
         if sharding is None:
-            return FlatGradients(trainable, may_overlap)
+            return FlatGradients(trainable, may_overlap, device)
         if len(self._items) > self._workers.lanes_max:
             raise Refusal(
                 f"with --shards each item needs a lane, but {self._call} has {len(self._items)}; "
@@ -94,10 +96,13 @@ class TrainingStep:
             sharding.place({name: each for each, name in trainable.items()})
         sharding.check_sources(self._registry.tensors())
         overlaps = may_overlap is not False
-        return ShardedGradients(trainable, overlaps, sharding.group, sharding.dispatcher)
+        return ShardedGradients(trainable, overlaps, device, sharding.group, sharding.dispatcher)
 
     def compute(self, item: Item) -> bytes:
         """Leaves the item's gradient in `item.gradient`, and returns its serialized result."""
+        # A GPU has no room for another gradient, so the step's sum waits in host memory.
+        if self._take_later and self._total.is_cuda:
+            self._total = lane_memory.to_host(self._total)
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
@@ -121,18 +126,19 @@ class TrainingStep:
         found = []
         for _ in range(2):
             self.compute(item._replace(listener=None))
-            found.append(self.gradients.checksums(item.gradient))
+            found.append(self.gradients.checksums(item.gradient.flat))
         return [name for name in found[0] if found[0][name] != found[1][name]]
 
     def _observe(self, number: int) -> object:
         """Computes an item outside the round, and returns checksums of its gradient."""
-        # A GPU has no room for another gradient, so the step's sum waits in host memory.
-        flat = self._total if self._take_later else torch.empty_like(self._total)
-        total = flat.cpu()
-        self.compute(Item(number, flat, is_first=True, ranks=self._workers.shards))
-        found = self.gradients.checksums(flat)
-        flat.copy_(total)
+        buffer = LaneBuffer(self._allocate)
+        self.compute(Item(number, buffer, is_first=True, ranks=self._workers.shards))
+        found = self.gradients.checksums(buffer.flat)
+        buffer.release()
         return found
+
+    def _allocate(self) -> torch.Tensor:
+        return lane_memory.allocate(self.gradients.elements, self._workers.device)
 
     def _run(self, item: Item) -> bytes:
         routed = routing.Routing(self._experts.layers)
@@ -154,17 +160,17 @@ class TrainingStep:
         decoded = (from_bytes(result, self._workers.device) for result in results)
         self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
         self._total = total
-        # The step loop lends its buffer once it has logged the sum and audited the step.
+        # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
         borrows = total.is_cuda and self._workers.may_restart
 
-        def take() -> None:
+        def take(total: torch.Tensor) -> None:
             with self._sparse.taking(rows):
                 self.gradients.take(total, set.intersection(*map(set, unused)), borrows)
 
         if borrows:
             self._take_later = take
         else:
-            take()
+            take(total)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
         squares = self.gradients.squares(total)
@@ -185,8 +191,10 @@ class TrainingStep:
         self._effects.finish(self._changes, self._observe)
         self._isolation.merge(self._changes)  # A trial needs the buffers that the step began with.
         if self._take_later:
-            self._take_later()
+            total = self._total
+            self._take_later(total if total.is_cuda else self._allocate().copy_(total))
             self._take_later = None
+        vars(self).pop("_total", None)  # Its memory is freed with the last `.grad`.
         self._experts.balance()  # only now, since an audit repeats items after their sum
         # A worker on its way to a saved position gets only the results.
         return self._values or [from_bytes(each, self._workers.device)[0] for each in results]

@@ -68,6 +68,18 @@ void remove_session_files(const job::RunPaths& paths) {
   if (!job::has_begun(paths)) std::filesystem::remove_all(paths.dir / "notes", code);
 }
 
+void record_start(const ResolvedJob& resolved, RunJournal& journal) {
+  const job::Config& config = resolved.config;
+  const bool resumes =
+      !recovery_policy(config).owns_checkpoints ? resolved.is_resumed : has_checkpoint(config);
+  journal.started(!resolved.folder->existed() ? "new"
+                  : resumes                   ? "resumed"
+                                              : "repeated",
+                  resolved.hosts.is_takeover ? host_name() : "");
+  for (const auto& warning : preflight_warnings(config))
+    journal.warning(warning);
+}
+
 Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, RunJournal& journal,
                         std::optional<Lease>& lease) {
   const HostsWanted& hosts = job.hosts;
@@ -120,14 +132,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     return ExitStatus::done;
   }
 
-  const bool resumes =
-      !recovery_policy(config).owns_checkpoints ? resolved->is_resumed : has_checkpoint(config);
-  journal->started(!folder.existed() ? "new"
-                   : resumes         ? "resumed"
-                                     : "repeated",
-                   hosts.is_takeover ? host_name() : "");
-  for (const auto& warning : preflight_warnings(config))
-    journal->warning(warning);
+  record_start(*resolved, *journal);
   TESON_TRY_VOID(hold_lease(*resolved, options, *journal, target.lease));
   job::RunEnd end;
   bool time_is_over = false;

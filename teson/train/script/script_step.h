@@ -24,7 +24,7 @@ struct GradientSample {
 /// An item can be computed only while the script is in its round. So audits take place before a
 /// step's lanes and after its vote, not after its update.
 ///
-/// On a device the gradient buffers are the script's (LaneMemory), and the all-reduce runs in place.
+/// On a device the buffers are the script's (LaneMemory), and the all-reduce runs in place.
 class ScriptStep {
  public:
   ScriptStep(ScriptReplica& replica, Membership& membership, const TrainerOptions& options,

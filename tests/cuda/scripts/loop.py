@@ -9,7 +9,7 @@ import torch
 
 import teson
 from teson.common import devices
-from teson.launch.step import gpu_memory, lane_memory
+from teson.launch.step import gpu_memory
 
 devices.STAGED_BYTES = 10_000  # so that tensors take several chunks
 has = set(sys.argv[1:])
@@ -23,7 +23,7 @@ if "unreplaced" in has:
 if "large" in has:
     gpu_memory.LARGE_GRADIENT_SHARE = 0
 if "full" in has:
-    lane_memory.USABLE_SHARE = 0
+    gpu_memory.USABLE_SHARE = 0
 kernel = stand_ins.autotuned() if "autotuned" in has else torch.clone
 kernel = stand_ins.atomics if "atomics" in has else kernel
 

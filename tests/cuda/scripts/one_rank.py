@@ -25,7 +25,7 @@ def as_teson():
     from teson.launch.integrations.gpu_libraries import adapt_gpu_libraries
     from teson.launch.integrations.imports import adapt_libraries
     from teson.launch.runtime import process
-    from teson.launch.step import lane_memory, rounds, sharding
+    from teson.launch.step import gpu_memory, rounds, sharding
 
     class Group(sharding.ShardGroup):
         def _exchange_requests(self, request, schedule):
@@ -62,7 +62,7 @@ def as_teson():
         def run(self, round_):
             self.sharding.barrier()
             round_.item_digests()
-            lane = rounds.LaneBuffer(lambda: lane_memory.allocate(round_.elements, self.device))
+            lane = rounds.LaneBuffer(lambda: gpu_memory.allocate(round_.elements, self.device))
             item = rounds.Item(0, lane, True, None, ranks)
             values = [round_.compute(item)] * len(round_.items)
             if round_.take_gradient:

@@ -1,10 +1,13 @@
-"""Lets `.grad` use the memory of a step's sum, and tells a job that does not fit what would."""
+"""Allocates gradient buffers on a GPU, lends them to `.grad`, and advises a job that lacks room."""
 
 from __future__ import annotations
 
+import functools
+import mmap
 import sys
 import weakref
 from collections.abc import Iterable
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -12,10 +15,13 @@ import torch
 from teson.common.devices import tensor_at
 from teson.launch import Refusal
 
-from .lane_memory import allocate
+from .rounds import LaneBuffer, Workers
 
+_TOTALS_ELEMENTS = 16  # They follow the gradient (train::GradientBuffer).
+_MAP_NORESERVE = 0x4000
 # Shares of a GPU's memory.
 LARGE_GRADIENT_SHARE = 1 / 8
+USABLE_SHARE = 0.9  # The rest is for fragmentation.
 _STATE_SHARE_MAX = 0.6  # The rest is for activations.
 # Storages, each of which keeps the sum alive.
 _borrowed: weakref.WeakKeyDictionary[Any, torch.Tensor] = weakref.WeakKeyDictionary()
@@ -82,3 +88,90 @@ def advice(tensors: Iterable[torch.Tensor], device: torch.device, shards: int) -
     if enough == shards:
         return f"{found}; use smaller microbatches, activation checkpointing or more --shards"
     return f"{found}; with --shards {enough} they would take {state(enough) / 1e9:.1f} GB"
+
+
+@functools.cache
+def _own_stream(device: torch.device) -> Any:
+    """torch's allocator caches blocks by stream. So it never splits a buffer of this stream for
+    other tensors, one of which could outlive the pass, but still releases it if memory runs out."""
+    if device.type != "cuda" or torch.cuda.get_allocator_backend() != "native":
+        return None
+    # Streams of one priority come from a small pool, and scripts use 0 and -1.
+    return torch.cuda.Stream(priority=-2)  # type: ignore[no-untyped-call]
+
+
+def allocate(elements: int, device: torch.device) -> torch.Tensor:
+    """Returns a gradient buffer with undefined values."""
+    stream = _own_stream(device)
+    if stream and not stream.query():  # Its memory may still be on the way to the host.
+        stream.synchronize()
+    with stream or nullcontext():
+        buffer = torch.empty(elements + _TOTALS_ELEMENTS, dtype=torch.float32, device=device)
+    return buffer[:elements]
+
+
+def to_host(buffer: torch.Tensor, pins: bool = False) -> torch.Tensor:
+    """Returns a copy. A pinned one is made while the GPU computes, until the next `allocate`."""
+    if pins and (stream := _own_stream(buffer.device)):
+        stream.wait_stream(torch.cuda.current_stream())
+        with stream:
+            return buffer.to("cpu", non_blocking=True)
+    # A worker's heap would never return this memory.
+    pages = mmap.mmap(-1, buffer.nbytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    return torch.frombuffer(pages, dtype=buffer.dtype).copy_(buffer)
+
+
+class LaneMemory:
+    """train::LaneMemory. A job needs room for one buffer, and takes more only from spare memory."""
+
+    def __init__(self, workers: Workers, host_bytes: int) -> None:
+        """`host_bytes`: this worker's share of its host's memory."""
+        self._workers = workers
+        self._device = workers.device
+        self._host_bytes = host_bytes
+        self.held: dict[int, torch.Tensor] = {}  # by the native side, which knows their addresses
+        self._peak = 0
+        self._transient = 0  # the most bytes that a pass has allocated and freed again
+
+    def begin_step(self, elements: int, waves: int) -> None:
+        """`waves`: of one replica, when all are present. So a survivor takes no more buffers."""
+        self.open = LaneBuffer(lambda: allocate(elements, self._device))
+        self._buffers_max = waves.bit_length()
+
+    def end_pass(self) -> None:
+        """Learns from a new peak. torch's statistics are the script's, so it cannot reset them."""
+        if self._device.type == "cuda" and self._buffers_max > 1:
+            allocated = torch.cuda.memory_stats_as_nested_dict()["allocated_bytes"]["all"]
+            if allocated["peak"] != self._peak:
+                self._peak = allocated["peak"]
+                self._transient = max(self._transient, self._peak - allocated["current"])
+
+    def hold(self, buffer: torch.Tensor) -> int:
+        self.held[buffer.data_ptr()] = buffer
+        return buffer.data_ptr()
+
+    def free(self, address: int) -> None:
+        del self.held[address]
+        self.open.release()
+
+    def offload_if_full(self, address: int) -> int | None:
+        gradient = self.held[address]
+        buffer = gradient.as_strided((len(gradient) + _TOTALS_ELEMENTS,), (1,))
+        count = sum(not each.is_cpu for each in self.held.values())
+        if count >= self._buffers_max:
+            return self.hold(to_host(buffer))
+        # Further buffers leave as much memory free as they take, since later batches may be longer.
+        if not buffer.is_cuda or (count + 1) * buffer.nbytes <= self._spare_bytes():
+            return None
+        size = (self._buffers_max - 1) * buffer.nbytes
+        self._workers.warn_once(
+            [".grad"],
+            f"has partial sums that wait in host memory (up to {size / 1e9:.1f} GB a worker), "
+            "since the GPU has little to spare. That is slower (docs/launch_gpus.md)",
+        )
+        # torch rounds pinned memory up to a power of two, and keeps it. It may take half the host.
+        return self.hold(to_host(buffer, pins=4 * size < self._host_bytes))
+
+    def _spare_bytes(self) -> float:
+        usable = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved()
+        return USABLE_SHARE * usable - torch.cuda.memory_allocated() - self._transient

@@ -30,7 +30,6 @@ from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import gpu_memory
-from .lane_memory import LaneMemory
 from .rounds import Claims, Item, LaneBuffer, Round, Script, T, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
@@ -74,7 +73,7 @@ class Quorum(Workers):
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
         self._is_gpu = self.device.type == "cuda"
         host_bytes = self._library.teson_script_host_memory() // min(self.count, 8)
-        self._memory = LaneMemory(self, host_bytes)
+        self._memory = gpu_memory.LaneMemory(self, host_bytes)
         self._must_repeat = self._is_gpu and config["cluster.audit_cost"] > 0
         if self._is_gpu and (count := torch.cuda.device_count()) != 1:
             raise Refusal(

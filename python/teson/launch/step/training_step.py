@@ -30,7 +30,7 @@ from teson.launch.state.values import (
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
-from . import findings, gpu_memory, lane_memory
+from . import findings, gpu_memory
 from .expert_routing import ExpertRouting
 from .gradients import FlatGradients
 from .rounds import Item, LaneBuffer, RoundKind, StepMetrics, Workers, is_power_of_two
@@ -102,7 +102,7 @@ class TrainingStep:
         """Leaves the item's gradient in `item.gradient`, and returns its serialized result."""
         # A GPU has no room for another gradient, so the step's sum waits in host memory.
         if self._take_later and self._total.is_cuda:
-            self._total = lane_memory.to_host(self._total)
+            self._total = gpu_memory.to_host(self._total)
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
@@ -138,7 +138,7 @@ class TrainingStep:
         return found
 
     def _allocate(self) -> torch.Tensor:
-        return lane_memory.allocate(self.gradients.elements, self._workers.device)
+        return gpu_memory.allocate(self.gradients.elements, self._workers.device)
 
     def _run(self, item: Item) -> bytes:
         routed = routing.Routing(self._experts.layers)

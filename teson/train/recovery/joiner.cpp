@@ -29,7 +29,8 @@ struct Joiner::Progress {
   bool is_level = true;
   bool is_ready = true;
   double missing = 0;    ///< the largest fraction of a rank's state; a gradient is a third
-  double seconds = 0;    ///< that the slowest rank needs for it
+  double backlog = 0;    ///< the same before this advance, with what was waiting to be applied
+  double seconds = 0;    ///< that the slowest rank needs for its backlog
   double bandwidth = 0;  ///< of that rank, in bytes a second
 };
 
@@ -67,9 +68,11 @@ Result<void> Joiner::follow(const std::function<void(std::int64_t step)>& on_fol
 }
 
 Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
+  const CatchUpSchedule& schedule = follower_->schedule();
+  const auto backlog_bytes =
+      static_cast<double>(target != nullptr ? schedule.missing_bytes(target->base_step) : 0);
   const Result<bool> advanced = attempt([this] { return follower_->advance(); });
   TESON_TRY_VOID(replica_.group().agree(advanced ? Result<void>() : Failure(advanced.error())));
-  const CatchUpSchedule& schedule = follower_->schedule();
   const auto missing_bytes =
       static_cast<double>(target != nullptr ? schedule.missing_bytes(target->base_step) : 0);
   const Progress own{
@@ -80,7 +83,8 @@ Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
                       : schedule.newest_step() >= 0 && schedule.is_level(schedule.newest_step()),
       .is_ready = schedule.advice() != CatchUpSchedule::Advice::follow,
       .missing = missing_bytes / std::max(1.0, static_cast<double>(schedule.state_bytes())),
-      .seconds = schedule.bandwidth() > 0 ? missing_bytes / schedule.bandwidth() : 0,
+      .backlog = backlog_bytes / std::max(1.0, static_cast<double>(schedule.state_bytes())),
+      .seconds = schedule.bandwidth() > 0 ? backlog_bytes / schedule.bandwidth() : 0,
       .bandwidth = schedule.bandwidth()};
   TESON_TRY(const auto ranks, replica_.group().all_gather(own));
   Progress all = *std::ranges::max_element(ranks, {}, &Progress::seconds);
@@ -90,6 +94,7 @@ Result<Joiner::Progress> Joiner::advance(const quorum::EpochRecord* target) {
     all.is_level &= rank.is_level;
     all.is_ready &= rank.is_ready;
     all.missing = std::max(all.missing, rank.missing);
+    all.backlog = std::max(all.backlog, rank.backlog);
   }
   return all;
 }
@@ -129,7 +134,8 @@ Result<bool> Joiner::can_finish(const Column& column, const quorum::EpochRecord&
   if (!follower_ || record.incarnation != incarnation_) return false;
   use_donors(record.members);
   TESON_TRY(const Progress progress, advance(&record));
-  if (progress.missing > missing_usual && progress.seconds >= Membership::announced_seconds_min) {
+  // On a saturated link, much of the pause can pass while the epoch is being connected.
+  if (progress.backlog > missing_usual && progress.seconds >= Membership::announced_seconds_min) {
     membership_.announce(fmt::format(
         "cannot catch up beside training: its link ({:.3g} MB/s) carries less than one gradient "
         "per step. Training pauses for about {:.1f} s while it copies the rest",

@@ -195,8 +195,8 @@ std::string goodput_text(const Summary& summary) {
   return summary.goodput ? fmt::format("{:.1f} %", 100 * *summary.goodput) : no_data;
 }
 
-std::string time_text(const Summary& summary) {
-  return fmt::format("{} ({:.1f} s)", console::format_seconds(summary.seconds), summary.seconds);
+std::string time_text(double seconds) {
+  return fmt::format("{} ({:.1f} s)", console::format_seconds(seconds), seconds);
 }
 
 // The status, and then the rows that have data.
@@ -214,13 +214,16 @@ std::string format_torchrun_summary(const Summary& summary) {
   const auto if_any = [](std::int64_t count) {
     return count > 0 ? std::to_string(count) : no_data;
   };
-  std::string restarts = if_any(summary.restarts);
-  if (summary.restarts > 0) restarts += fmt::format("; steps lost: {}", summary.steps_lost);
-  return table_of(summary, {{"steps", if_any(summary.steps)},
-                            {"newest checkpoint", "step " + if_any(summary.checkpoint_step)},
-                            {"restarts", restarts},
-                            {"time", time_text(summary)},
-                            {"goodput", goodput_text(summary)}});
+  std::string restarts = no_data;
+  if (summary.restarts_total > 0 || summary.steps_lost_total > 0)
+    restarts = fmt::format("{}; steps lost: {}", summary.restarts_total, summary.steps_lost_total);
+  const char* const time = summary.has_earlier_sessions ? "time, all sessions" : "time";
+  return table_of(summary,
+                  {{"steps", if_any(summary.steps)},
+                   {"newest " + summary.checkpoint_kind, "step " + if_any(summary.checkpoint_step)},
+                   {"restarts", restarts},
+                   {time, time_text(summary.seconds_total)},
+                   {"goodput", goodput_text(summary)}});
 }
 
 std::string format_summary(const Summary& summary, std::size_t failures_max) {
@@ -253,7 +256,7 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
       {"  failures", fmt::format("{}", summary.failures_total)},
       {"  goodput", goodput_text(summary)},
       {"this session", ""},
-      {"  time", time_text(summary)},
+      {"  time", time_text(summary.seconds)},
       {counts_samples ? "  samples a second" : "  tokens a second",
        lacks_tokens ? no_data : console::format_count(summary.tokens_per_s)},
       {"  replicas", fmt::format("{}", summary.replicas)},

@@ -35,7 +35,14 @@ struct Summary {
   std::int64_t failures_total = 0;          ///< of all sessions
   std::vector<std::string> faults_unfired;  ///< planned with --inject, and not put in so far
   std::optional<double> goodput;            ///< from 0 to 1
-  std::int64_t checkpoint_step = 0;         ///< of the newest; only for the console
+
+  // Of the whole run, and not in the file.
+  std::int64_t checkpoint_step = 0;  ///< of the newest
+  std::string checkpoint_kind{};     ///< "checkpoint" or "snapshot"
+  int restarts_total = 0;
+  std::int64_t steps_lost_total = 0;
+  double seconds_total = 0;
+  bool has_earlier_sessions = false;
 
   // Of this session.
   std::int64_t steps_lost = 0;  ///< committed and then lost
@@ -59,7 +66,8 @@ Result<Summary> read_summary(const std::filesystem::path& path);
 /// For people: figures, then one row a failure with its phases in milliseconds, then their p50 and
 /// maximum where there are several. At most `failures_max` rows; the rest are counted.
 std::string format_summary(const Summary& summary, std::size_t failures_max = 20);
-/// The same for a job whose ranks all restart together, and which prints its own metrics.
+/// The same for a job whose ranks all restart together, and which prints its own metrics. All its
+/// figures are of the whole run.
 std::string format_torchrun_summary(const Summary& summary);
 
 /// The value at quantile q (0 … 1) of unsorted values, by the nearest rank; unset for none.

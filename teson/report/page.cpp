@@ -277,8 +277,10 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
   if (!run.steps.empty()) json["steps"] = run.steps.back().step;
   if (!run.summary) {
     const SavedStep saved = newest_checkpoint(run.events);
-    json["live"] = {
-        {"written", wall_ns() / 1'000'000'000}, {"step", saved.step}, {"saved", saved.seconds}};
+    json["live"] = {{"written", wall_ns() / 1'000'000'000},
+                    {"step", saved.step},
+                    {"saved", saved.seconds},
+                    {"kind", saved.kind}};
   }
   json["is_torchrun"] = run.config.script.torchrun;
   json["counts_samples"] = run.config.batch.sequence_length == 1;

@@ -39,14 +39,14 @@ std::string progress_text(const job::RunPaths& paths) {
   const auto newest = newest_step(paths);
   if (!events || !newest) return "";
   const job::StepRecord& step = newest->record;
-  const std::int64_t saved = newest_checkpoint(*events).step;
-  return fmt::format(
-      "step {}, {} s ago; newest checkpoint: {}\n{} would cost a restart and {} steps\n\n",
-      step.step, wall_ns() / 1'000'000'000 - newest->seconds,
-      saved > 0 ? fmt::format("step {}", saved) : "none",
-      step.replicas > 1 ? fmt::format("{} replicas have the state; losing all", step.replicas)
-                        : "a failure",
-      std::max<std::int64_t>(0, step.step - saved));
+  const SavedStep saved = newest_checkpoint(*events);
+  return fmt::format("step {}, {} s ago; newest {}: {}\n{} would cost a restart and {} steps\n\n",
+                     step.step, wall_ns() / 1'000'000'000 - newest->seconds, saved.kind,
+                     saved.step > 0 ? fmt::format("step {}", saved.step) : "none",
+                     step.replicas > 1
+                         ? fmt::format("{} replicas have the state; losing all", step.replicas)
+                         : "a failure",
+                     std::max<std::int64_t>(0, step.step - saved.step));
 }
 
 }  // namespace teson::report

@@ -48,6 +48,7 @@ constexpr const char* failure_kinds[] = {"SIGKILL",
                                          "exit code",
                                          "the machine's memory ran out",
                                          "its connection ended",
+                                         takeover_cause,
                                          "other"};
 
 std::string kind_label(const std::string& cause) {
@@ -100,9 +101,10 @@ Result<std::string> prometheus_text(const fs::path& run) {
       replicas = config.cluster.replicas;
     }
     replicas = job::size_of(event).value_or(replicas);
-    if (event.kind == job::EventKind::failure) {
-      ++failures[event.cause];
-      ++kinds[kind_label(event.cause)];
+    if (event.kind == job::EventKind::failure || is_takeover(event)) {
+      const std::string cause = is_takeover(event) ? takeover_cause : event.cause;
+      ++failures[cause];
+      ++kinds[kind_label(cause)];
     }
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);
     if (event.kind == job::EventKind::decision && event.cause == "readmit") sick.erase(event.host);
@@ -128,7 +130,7 @@ Result<std::string> prometheus_text(const fs::path& run) {
   const Timeline timeline = timeline_so_far(paths, events);
   for (const auto& [part, seconds] : timeline.time.parts())
     text.add("time_spent_seconds", seconds, "part", enum_name(part));
-  text.describe("failures_total", "counter", "Failures of replicas, by cause.");
+  text.describe("failures_total", "counter", "Failures, by cause.");
   for (const auto& [cause, count] : failures)
     text.add("failures_total", count, "cause", cause);
   text.describe("failures_by_kind_total", "counter", "The same failures, by a fixed set of kinds.");

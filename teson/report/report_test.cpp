@@ -267,8 +267,17 @@ TEST(TimeAccount, a_killed_session_loses_the_steps_after_its_checkpoint) {
       at_step(211, finished, 20),
   });
   using enum TimePart;
-  expect_parts(timeline, {{useful_steps, 20}, {startup, 2}, {restarts, 1}, {detection, 81}, {repeated_steps, 8}});
+  expect_parts(
+      timeline,
+      {{useful_steps, 20}, {startup, 2}, {restarts, 1}, {detection, 81}, {repeated_steps, 8}});
   EXPECT_EQ(timeline.time.steps_lost(), 8);
+  ASSERT_EQ(timeline.failures.size(), 1U);
+  const Timeline::Failure& takeover = timeline.failures[0];
+  EXPECT_EQ(takeover.cause, "the controller was lost; 'n2' took over");
+  EXPECT_EQ(takeover.step, 18);
+  EXPECT_EQ(takeover.steps_lost, 8);
+  EXPECT_NEAR(takeover.seconds_lost, 81 + 1 + 8, 1e-6);
+  EXPECT_EQ(timeline.restarts, 1);
 }
 
 TEST(TimeAccount, a_rollback_reaches_into_stopped_and_killed_sessions) {
@@ -399,6 +408,15 @@ TEST(Timeline, the_newest_checkpoint_is_not_one_that_a_rollback_has_left) {
                          {.kind = EventKind::resumed, .wall_ns = 7'000'000'000, .step = 10}});
   EXPECT_EQ(saved.step, 10);
   EXPECT_EQ(saved.seconds, 5);
+}
+
+TEST(Timeline, a_snapshot_is_not_called_a_checkpoint) {
+  std::vector<job::EventRecord> events = {
+      {.kind = EventKind::checkpoint, .step = 10},
+      {.kind = EventKind::checkpoint, .step = 15, .is_snapshot = true}};
+  EXPECT_EQ(newest_checkpoint(events).kind, "snapshot");
+  events.push_back({.kind = EventKind::resumed, .step = 10});
+  EXPECT_EQ(newest_checkpoint(events).kind, "checkpoint");
 }
 
 TEST(Page, a_folder_that_is_no_runs_is_refused) {

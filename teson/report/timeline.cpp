@@ -129,22 +129,24 @@ class TimelineReader {
   }
 
   void begin_session(const job::EventRecord& event) {
-    // The job has kept its nodes until a takeover, so that time is no pause.
-    const bool is_takeover = event.kind == started && !event.host.empty();
     if (!has_finished_ && !timeline_.sessions.empty() && event.newest_step) {
       Timeline::Session& killed = timeline_.sessions.back();
       const double step_end = time_of(event) - event.stall_ms.value_or(0) / 1000;
-      killed.end = std::max(killed.end, is_takeover ? time_of(event) : step_end);
-      time_.stop(step_end, *event.newest_step, is_takeover ? detection : shutdown, slowdown());
+      // The job has kept its nodes until a takeover, so that time is no pause.
+      killed.end = std::max(killed.end, is_takeover(event) ? time_of(event) : step_end);
+      time_.stop(step_end, *event.newest_step, is_takeover(event) ? detection : shutdown,
+                 slowdown());
     }
+    const std::size_t earlier_failures = timeline_.failures.size();
+    if (is_takeover(event)) add_takeover(event);
     end_session();
     has_finished_ = false;
     const double begin = timeline_.seconds();
-    if (is_takeover) time_.wait(begin, restarts);
+    if (is_takeover(event)) time_.wait(begin, restarts);
     if (!timeline_.presence.empty()) timeline_.presence.push_back({begin, 0});
     timeline_.sessions.push_back({begin, begin, begin});
     began_ns_ = event.wall_ns;
-    first_failure_ = timeline_.failures.size();
+    first_failure_ = earlier_failures;
     away_.clear();
     present_.clear();
     hosts_.clear();
@@ -163,8 +165,8 @@ class TimelineReader {
 
   void charge_newest_failure() {
     if (auto* failure = newest_failure()) {
-      failure->seconds_lost = time_.seconds_lost() - seconds_charged_;
-      failure->steps_lost = time_.steps_lost() - steps_charged_;
+      failure->seconds_lost += time_.seconds_lost() - seconds_charged_;
+      failure->steps_lost += time_.steps_lost() - steps_charged_;
     }
     seconds_charged_ = time_.seconds_lost();
     steps_charged_ = time_.steps_lost();
@@ -198,6 +200,7 @@ class TimelineReader {
                event.cause.find("waits for another machine") != std::string::npos) {
       time_.wait(at, waiting_for_hosts);
     } else if (kind == action && !away_.empty()) {
+      if (away_.contains(replica)) ++timeline_.restarts;
       time_.wait(at, restarts);
     }
   }
@@ -212,6 +215,16 @@ class TimelineReader {
                                   .detect_ms = event.detect_ms});
     if (present_.erase(replica) > 0)
       timeline_.presence.push_back({at, static_cast<int>(present_.size())});
+  }
+
+  void add_takeover(const job::EventRecord& event) {
+    charge_newest_failure();
+    ++timeline_.restarts;
+    timeline_.failures.push_back(
+        {.replica = -1,
+         .cause = fmt::format("{}; '{}' took over", takeover_cause, event.host),
+         .step = event.newest_step.value_or(0),
+         .at = timeline_.seconds()});
   }
 
   Timeline timeline_;
@@ -229,6 +242,10 @@ class TimelineReader {
 };
 
 }  // namespace
+
+bool is_takeover(const job::EventRecord& event) {
+  return event.kind == job::EventKind::started && !event.host.empty();
+}
 
 Timeline make_timeline(std::vector<job::EventRecord> events) {
   std::ranges::stable_sort(events, {}, &job::EventRecord::wall_ns);
@@ -276,7 +293,8 @@ SavedStep newest_checkpoint(const std::vector<job::EventRecord>& events) {
     // A controller may have died before it recorded the checkpoint that the next one resumes from.
     if (saves || !saved.contains(step)) saved[step] = seconds;
   }
-  return {saved.rbegin()->first, saved.rbegin()->second};
+  const auto [step, seconds] = *saved.rbegin();
+  return {step, seconds, snapshots.contains(step) ? "snapshot" : "checkpoint"};
 }
 
 reliability::FailureHistory failure_history(const Timeline& timeline, int replicas) {
@@ -307,7 +325,7 @@ FailureFigures failure_figures(const Timeline& timeline, int replicas) {
     host_seconds += session.hosts * (session.end - session.begin);
     host_failures +=
         static_cast<double>(std::ranges::count_if(timeline.failures, [&](const auto& one) {
-          return one.at >= session.begin && one.at <= session.end;
+          return one.at > session.begin && one.at <= session.end;
         }));
   }
   return {.seconds_between = seconds / count,

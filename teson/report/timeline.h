@@ -21,9 +21,9 @@ struct Timeline {
     double training = 0;  ///< when the first members began to train; `end` if none did
     int hosts = 0;        ///< machines on which they trained; 0: not known
   };
-  /// A failure of a replica, until its replacement has committed a step.
+  /// A failure of a replica, until its replacement has committed a step, or of the controller.
   struct Failure {
-    int replica = 0;
+    int replica = 0;   ///< -1 for the controller
     std::string host;  ///< on which it ended; empty: not known
     std::string cause;
     std::int64_t step = 0;  ///< the last one committed before it
@@ -46,9 +46,14 @@ struct Timeline {
   std::vector<Failure> failures;   ///< in the order in which they were found
   std::vector<Presence> presence;  ///< in the order of time; empty without fault tolerance
   TimeAccount time{};
+  int restarts = 0;  ///< after failures
 
   double seconds() const { return sessions.empty() ? 0 : sessions.back().end; }
 };
+
+/// A lost controller cannot record its failure, so its successor's start stands for that.
+bool is_takeover(const job::EventRecord& event);
+inline constexpr const char* takeover_cause = "the controller was lost";
 
 Timeline make_timeline(std::vector<job::EventRecord> events);
 
@@ -57,6 +62,7 @@ Timeline make_timeline(std::vector<job::EventRecord> events);
 struct SavedStep {
   std::int64_t step = 0;
   std::int64_t seconds = 0;  ///< since 1970
+  std::string kind;          ///< "checkpoint" or "snapshot"
 };
 SavedStep newest_checkpoint(const std::vector<job::EventRecord>& events);
 

@@ -10,11 +10,13 @@ import subprocess
 import time
 
 import pytest
+from borrowed import look_at
 from chain import events
-from harness import SOURCE, TESON, TINY, Run, wait_until
+from harness import ENDLESS, SOURCE, TESON, TINY, Run, wait_until
 from kubernetes import Kubernetes
 from launching import launch, send, sha_of
 from namespaces import Cluster
+from operating import teson
 from slurm import Slurm
 from sweeps import sample
 from torchrunning import DDP, TWO, environment, torchrun, weights
@@ -32,15 +34,15 @@ def write_node_script(case, command, address, interface):
     (case.folder / "hold").touch()
     loop = (SOURCE / "examples/launch/own_loop.py").read_text()
     (case.folder / "loop.py").write_text(f"import os, time\n{loop}{HOLDS_BACK}")
-    teson = f"{TESON.absolute()} {command} --run-dir run --health ignore"
+    program = f"{TESON.absolute()} {command} --run-dir run --health ignore"
     if command == "torchrun":
         meeting = f"--nnodes 2 --master-addr {address} --node-rank $((${{SLURMD_NODENAME#n}} - 1))"
-        lines = f"exec {teson} {meeting} {DDP} out steps={STEPS}"
+        lines = f"exec {program} {meeting} {DDP} out steps={STEPS}"
     else:
         sets = OWN_WORKERS + TRAINING * (command == "train")
         words = [f"--set={each}" for each in sets] + [f"--listen=tcp:{address}:0", "--nodes=2"]
         words.append(str(TINY) if command == "train" else "loop.py")
-        lines = f"[ $SLURMD_NODENAME != n1 ] || {teson} {shlex.join(words)} &\n"
+        lines = f"[ $SLURMD_NODENAME != n1 ] || {program} {shlex.join(words)} &\n"
         lines += f"exec {TESON.absolute()} host --join ./run --give-up 60"
     variables = environment(GLOO_SOCKET_IFNAME=interface, HOLD="hold").items() - os.environ.items()
     exports = shlex.join(f"{name}={value}" for name, value in variables)
@@ -98,6 +100,7 @@ def lose_nodes_in_turn(case, run, kill):
     assert set(steps) == set(range(1, steps[-1] + 1)), steps
     assert [each["cause"] for each in events(run, "finished")] == ["completed"], output_of(run)
     assert "another node has taken over" in output_of(run)
+    assert run.summary()["failures_total"] == len(events(run, "failure")) + 2
 
 
 def assert_undisturbed_weights(case, run, command):
@@ -134,6 +137,41 @@ def test_nodes_are_lost_in_turn_in_network_namespaces(case, command):
                 cluster.kill(host)
                 node.wait()
     assert_undisturbed_weights(case, run, command)
+
+
+LISTENS = ["--listen=tcp:127.0.0.1:0", "--nodes=1", "--health=ignore"]
+
+
+def test_a_takeover_is_a_failure_in_the_summary_the_report_and_the_metrics(case):
+    run = case.start(sets=[*ENDLESS, "checkpoint.every=10"], arguments=LISTENS)
+    with subprocess.Popen([TESON, "host", "--join", run.folder, "--give-up=60"]) as agent:
+        try:
+            run.wait_step(25)
+            # An agent trusts only a lease that it has seen renewed.
+            time.sleep(3)
+            run.process.kill()
+            run.process.wait()
+            reached = run.step()
+            wait_until(lambda: run.step() > reached, 60, run.text)
+        finally:
+            agent.terminate()
+    assert run.summary()["failures_total"] == 1
+    teson("report", run.folder, "--prometheus", case.folder / "metrics")
+    assert 'kind="the controller was lost"} 1\n' in (case.folder / "metrics").read_text()
+    (row,) = (each for each in look_at(case, run)["rows"] if "took over" in "".join(each))
+    (resumed,) = events(run, "resumed")
+    assert row[2].startswith("the controller was lost") and "resumed from step" in row[2], row
+    assert row[3:5] == [f"{reached:,}", str(max(0, reached - resumed["step"]))], row
+
+
+@pytest.mark.parametrize("nodes, status, warns", [(2, 127, True), (2, 0, False), (1, 127, False)])
+def test_a_slurm_job_with_a_spare_is_warned_if_scontrol_does_not_run(case, nodes, status, warns):
+    (scontrol := case.folder / "scontrol").write_text(f"#!/bin/sh\nexit {status}\n")
+    scontrol.chmod(0o755)
+    variables = {"PATH": f"{case.folder}:{os.environ['PATH']}", "SLURM_JOB_NUM_NODES": str(nodes)}
+    run = case.start(arguments=LISTENS, env=variables)
+    wait_until((run.folder / "controller").exists, 60, run.text)
+    assert ("scontrol does not run here" in run.text()) == warns, run.text()
 
 
 def submit(case, slurm, nodes):

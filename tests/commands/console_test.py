@@ -8,6 +8,7 @@ from pathlib import Path
 import launching
 import pytest
 import torchrunning
+from borrowed import model
 from harness import ENDLESS, wait_until
 from operating import teson
 
@@ -63,8 +64,9 @@ def test_torchrun(case, name, words, status):
     assert_console(torchrunning.start(case, *words.split()), status, f"torchrun_{name}")
 
 
-def test_torchrun_with_ps_and_ctrl_c(case):
-    run = torchrunning.start(case, "timed.py", "step=0.1", "hang=13")
+def test_torchrun_with_ps_ctrl_c_and_a_second_session(case):
+    words = ["timed.py", "step=0.3", "hang=13", "crash=2"]
+    run = torchrunning.start(case, *words)
     run.wait_step(12)
     wait_until((case.folder / "hang").exists, 60, run.text)
     assert re.match(
@@ -74,6 +76,12 @@ def test_torchrun_with_ps_and_ctrl_c(case):
     )
     run.process.send_signal(signal.SIGINT)
     assert_console(run, 1, "torchrun_stop")
+    first_seconds = run.summary()["seconds"]
+
+    again = torchrunning.start(case, *words)
+    assert_console(again, 0, "torchrun_resume")
+    shown = float(re.search(r"all sessions .*\((\S+) s\)", again.text())[1])
+    assert shown == pytest.approx(first_seconds + again.summary()["seconds"], rel=0.1)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +89,8 @@ def test_torchrun_with_ps_and_ctrl_c(case):
     [
         ("clean", "timed.py", 1, 0),
         ("kill", "--inject kill:replica=1,step=13 timed.py items=2", 2, 0),
-        ("exception", "timed.py raise=13", 1, 1),
+        # Forks fail again within a second, which would count as the same try.
+        pytest.param("exception", "timed.py raise=13", 1, 1, marks=pytest.mark.cold),
         ("refusal", "--inject kill:replica=5,step=1 timed.py", 1, 2),
         ("check", "--check timed.py items=2", 2, 0),
     ],
@@ -108,6 +117,10 @@ def test_launch_with_ctrl_c(case):
 def test_train(case, name, faults, status):
     run = case.start(sets=["train.steps=24", *launching.WAITING], inject=faults)
     assert_console(run, status, f"train_{name}")
+
+
+def test_train_with_a_model_that_raises(case):
+    assert_console(case.start(sets=model("Raises")), 1, "train_exception")
 
 
 def test_train_with_ctrl_c(case):

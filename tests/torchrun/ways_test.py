@@ -86,7 +86,7 @@ def test_generated(case, number):
     if way["exit"] == "slices":
         expect(run_ours(case, kill, **way), 0)
     text = "".join(each.text() for each in case.runs)
-    assert "ended after step" in text and "differs" not in text and "in full" not in text, text
+    assert "attempt 1 ended" in text and "differs" not in text and "in full" not in text, text
     if int(kill.split(":")[0]) > 5:
         assert re.search(r"resumed.*\(weights.* match", text) and "lost work" not in text, text
     assert_torchruns_result(case, **way)

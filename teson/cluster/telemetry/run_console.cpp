@@ -23,10 +23,11 @@ bool has_replicas(const job::Config& config) {
   return recovery_policy(config).owns_quorum || config.cluster.replicas > 1;
 }
 
-ino_t inode_of(int fd) {
-  struct stat status{};
-  ::fstat(fd, &status);
-  return status.st_ino;
+bool is_same_file(int fd, int other_fd) {
+  struct stat one{};
+  struct stat other{};
+  return ::fstat(fd, &one) == 0 && ::fstat(other_fd, &other) == 0 && one.st_dev == other.st_dev &&
+         one.st_ino == other.st_ino;
 }
 
 }  // namespace
@@ -60,11 +61,12 @@ bool is_checking() {
 RunConsole::RunConsole(const job::Config& config, const RunSummary& summary)
     : config_(config),
       summary_(summary),
-      live_({.fd = STDERR_FILENO, .terminal = console::LiveLine::is_terminal(STDERR_FILENO)}) {}
+      live_({.fd = STDERR_FILENO, .terminal = console::LiveLine::is_terminal(STDERR_FILENO)}),
+      shares_stdout_(is_same_file(STDOUT_FILENO, STDERR_FILENO)) {}
 
 void RunConsole::pass_on(std::string_view text, int fd) {
   (void)write_all(fd, text, "the output");
-  if (inode_of(fd) == inode_of(STDERR_FILENO)) is_within_line_ = !text.ends_with('\n');
+  if (fd == STDERR_FILENO || shares_stdout_) is_within_line_ = !text.ends_with('\n');
 }
 
 void RunConsole::message(std::string_view text) {
@@ -72,13 +74,27 @@ void RunConsole::message(std::string_view text) {
   live_.message(text);
 }
 
+void RunConsole::show_lines(std::string_view lines) {
+  while (!lines.empty()) {
+    exception_above_ = take_line(lines);
+    message(exception_above_);
+  }
+}
+
 void RunConsole::show_failure(job::EventRecord event) {
   const std::string text = message_of(event);
+  if (const std::string exception = std::exchange(exception_above_, ""); !exception.empty()) {
+    // Only its place in the script may follow, or `KeyError: 1` would match `KeyError: 12`.
+    const std::size_t place = (event.cause + " (").find(exception + " (");
+    if (place != std::string::npos)
+      event.cause.replace(place, std::string::npos, "the exception above");
+  }
   if (std::exchange(last_failures_[event.replica.value_or(0)], text) == text)
     event.cause = "the same cause";
   if (has_replicas(config_)) return message(message_of(event));
-  message(fmt::format("attempt {} ended after step {}: {}", summary_.figures().restarts + 1,
-                      event.step.value_or(0), event.cause));
+  const std::int64_t step = std::exchange(attempts_step_, 0);
+  message(fmt::format("attempt {} ended{}: {}", summary_.figures().restarts + 1,
+                      step > 0 ? fmt::format(" after step {}", step) : "", event.cause));
 }
 
 void RunConsole::show_recovery(reliability::Action action) {
@@ -106,6 +122,7 @@ void RunConsole::show(const job::EventRecord& event) {
 }
 
 void RunConsole::show(const job::StepRecord& step) {
+  attempts_step_ = step.step;
   // A step without a token to learn has no loss.
   if (step.skipped || step.has_diverged() || std::isfinite(step.loss)) loss_ = step.loss;
   const double rate = summary_.figures().tokens_per_s;
@@ -129,6 +146,7 @@ void RunConsole::show(const job::PrintedLine& line) {
     return live_.pass_on(text, line.is_error ? STDERR_FILENO : STDOUT_FILENO);
   // The exception's own words may vary, and come again with each failure.
   if (!tracebacks_.emplace(text.substr(0, last_break)).second) return;
+  exception_above_ = text.substr(last_break + 1);
   while (!text.empty())
     live_.pass_on(take_line(text), STDERR_FILENO);
 }

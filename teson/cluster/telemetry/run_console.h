@@ -36,6 +36,8 @@ class RunConsole {
   void show(const job::StepRecord& step);
   /// Once only, although a new leader repeats its latest lines.
   void show(const job::PrintedLine& line);
+  /// Text such as a traceback, whose last line the next failure does not repeat.
+  void show_lines(std::string_view lines);
   /// Says how training goes on after a failure.
   void show_recovery(reliability::Action action);
   void pass_on(std::string_view text, int fd);
@@ -59,9 +61,12 @@ class RunConsole {
   const job::Config& config_;
   const RunSummary& summary_;
   console::LiveLine live_;
+  const bool shares_stdout_;        ///< standard output and error are one file
+  std::int64_t attempts_step_ = 0;  ///< the newest since the last failure; 0: none
   std::optional<double> loss_;
   std::optional<job::PrintedLine::Place> printed_;
   std::set<std::string> tracebacks_;          ///< without their last lines
+  std::string exception_above_;               ///< the last line of the newest traceback
   bool is_within_line_ = false;               ///< as after a script's progress bar
   std::map<int, std::string> last_failures_;  ///< by replica
   bool time_told_ = false;

@@ -6,7 +6,6 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-#include "teson/base/lines.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/job/size_event.h"
 #include "teson/report/progress.h"
@@ -18,6 +17,19 @@ using job::EventKind;
 
 // A process whose connection has ended is most often dead, and its exit says why: until then.
 constexpr Duration cause_wait = std::chrono::milliseconds(50);
+
+// These figures are the report's own, so that the two agree.
+void sum_up_run(const std::vector<job::EventRecord>& events, job::Summary& summary) {
+  const report::Timeline timeline = report::make_timeline(events);
+  summary.goodput = timeline.time.goodput();
+  summary.restarts_total = timeline.restarts;
+  summary.steps_lost_total = timeline.time.steps_lost();
+  summary.seconds_total = timeline.seconds();
+  summary.has_earlier_sessions = timeline.sessions.size() > 1;
+  const report::SavedStep saved = report::newest_checkpoint(events);
+  summary.checkpoint_step = saved.step;
+  summary.checkpoint_kind = saved.kind;
+}
 
 }  // namespace
 
@@ -354,8 +366,7 @@ void RunJournal::warning(std::string_view text) {
 }
 
 void RunJournal::show(std::string_view lines) {
-  while (!lines.empty())
-    console_.message(take_line(lines));
+  console_.show_lines(lines);
 }
 
 void RunJournal::refused(std::string_view text) {
@@ -415,10 +426,7 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
          .step = summary.steps,
          .cause = summary.status,
          .stall_ms = summary_.stall_ms(now())});
-  if (const auto events = job::read_event_records(paths_.events())) {
-    summary.goodput = report::make_timeline(*events).time.goodput();
-    summary.checkpoint_step = report::newest_checkpoint(*events).step;
-  }
+  if (const auto events = job::read_event_records(paths_.events())) sum_up_run(*events, summary);
   if (monitor_ != nullptr) monitor_->finished(summary.status, summary.reason);
   TESON_TRY_VOID(job::write_summary(summary, paths_.summary()));
   TESON_TRY_VOID(ledger_warning);

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/job/sample_ledger.h"
+#include "teson/report/timeline.h"
 
 namespace teson::cluster {
 
@@ -94,7 +95,8 @@ void RunSummary::read_events(const job::RunPaths& paths) {
   summary_.failures_total = events ? 0 : std::ssize(summary_.failures);
   if (!events) return;
   for (const auto& each : *events) {
-    if (each.kind == job::EventKind::failure) ++summary_.failures_total;
+    if (each.kind == job::EventKind::failure || report::is_takeover(each))
+      ++summary_.failures_total;
     if (each.kind == job::EventKind::rewound && summary_.val_loss_step > each.step) {
       summary_.val_loss.reset();
       summary_.val_loss_step.reset();

@@ -250,7 +250,7 @@ const quantiles = (run, index) => run.time.failures_total < 2 || !hasReplicas ? 
   ...phases.map(phase => textCell(milliseconds(run.time.figures[phase][i])))));
 
 const storyOf = failure => [
-  (hasReplicas ? `replica ${failure.replica}: ` : '') + failure.cause + (known(failure.detect) ? ' (injected)' : ''),
+  (hasReplicas && failure.replica >= 0 ? `replica ${failure.replica}: ` : '') + failure.cause + (known(failure.detect) ? ' (injected)' : ''),
   failure.evidence,
   failure.resume,
 ].map(line => make('div', {}, line));
@@ -300,7 +300,7 @@ function configuration() {
 }
 
 // A living run rewrites this file, so the page reloads itself whenever its reader has left it alone for a while.
-function liveLine({written, step, saved}) {
+function liveLine({written, step, saved, kind}) {
   let timer;
   const postpone = () => {
     clearTimeout(timer);
@@ -308,7 +308,7 @@ function liveLine({written, step, saved}) {
   };
   for (const name of ['load', 'pointermove', 'scroll', 'keydown']) addEventListener(name, postpone);
   const ago = time => `${duration(Math.max(1, Math.round(Date.now() / 1000 - time)))} ago`;
-  const checkpoint = step ? `newest checkpoint: step ${step}, saved ${ago(saved)}` : 'no checkpoint recorded';
+  const checkpoint = step ? `newest ${kind}: step ${step}, saved ${ago(saved)}` : 'no checkpoint recorded';
   return make('p', {id: 'live', textContent: `Updated ${ago(written)} · ${checkpoint}`});
 }
 

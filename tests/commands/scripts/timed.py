@@ -2,6 +2,7 @@
 
 Under torchrun it saves every 8 steps. Its arguments are `step=SECONDS`, `save=SECONDS`,
 `start=SECONDS`, `items=N`, and faults such as `kill=12`. Only `raise` strikes more than once.
+`crash=2` kills its second start.
 """
 
 import os
@@ -85,6 +86,8 @@ model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.AdamW(model.parameters())
 time.sleep(SETTINGS.get("start", 0))
 note("ready")
+if SETTINGS.get("crash") == Path("diary").read_text().count("ready"):
+    signal.raise_signal(signal.SIGKILL)
 if "TORCHELASTIC_RUN_ID" in os.environ:
     under_torchrun()
 else:

@@ -128,7 +128,7 @@ Result<void> run(SimulateArguments arguments) {
   fmt::print("{}\n", summary);
   if (!arguments.preset.empty()) {
     fmt::print(
-        "\nAs published: no work is lost, and nothing fails while a failure is mended\n{}\n"
+        "\nAs published: no work is lost, and nothing fails during a recovery\n{}\n"
         "With failures at any time, and the work since the last checkpoint lost",
         console::format_table(
             reliability::compare_by_formula(job, strategies, arguments.price, arguments.seed), 1));

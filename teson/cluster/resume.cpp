@@ -80,7 +80,7 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
     if (error.kind == ErrorKind::aborted) return fail(error);
     // All are damaged, which is no mistake of the user's.
     if (error.kind == ErrorKind::invalid) return fail(ErrorKind::failed, error.message);
-    return fail(error.kind, fmt::format("the newest checkpoint cannot be read: {}; mend that, or "
+    return fail(error.kind, fmt::format("the newest checkpoint cannot be read: {}; fix that, or "
                                         "begin from nothing with --start-anew",
                                         error.message));
   }

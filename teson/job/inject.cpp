@@ -106,7 +106,7 @@ Result<Fault> fault_of(std::string_view text, FaultKind kind, const Arguments& a
 Result<RandomFaults> random_of(std::string_view text, FaultKind kind, const Arguments& arguments) {
   if (kind != FaultKind::kill && kind != FaultKind::stop && kind != FaultKind::segfault) {
     return wrong(text, fmt::format("{} needs replica= and step=; at random times only kill, stop "
-                                   "and segfault can be put in",
+                                   "and segfault can be injected",
                                    to_string(kind)));
   }
   for (const auto& [name, value] : arguments) {
@@ -262,7 +262,7 @@ std::vector<std::string> unfired(const std::filesystem::path& faults, const Faul
 }
 
 std::string unfired_text(const std::vector<std::string>& texts) {
-  return fmt::format("planned, but not put in: {}", fmt::join(texts, " "));
+  return fmt::format("planned, but not injected: {}", fmt::join(texts, " "));
 }
 
 }  // namespace teson::job

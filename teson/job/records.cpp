@@ -83,7 +83,7 @@ Result<void> for_each_line(const std::filesystem::path& path, const Take& take,
       const std::size_t length = std::min(end, text.size()) - begin;
       const auto place = [&] { return fmt::format("{}:{}", path.string(), number); };
       if (length > record_line_bytes_max) {
-        return fail(ErrorKind::invalid, fmt::format("{}: the line is longer than {} bytes; mend "
+        return fail(ErrorKind::invalid, fmt::format("{}: the line is longer than {} bytes; fix "
                                                     "it, or begin from nothing with --start-anew",
                                                     place(), record_line_bytes_max));
       }

@@ -90,7 +90,7 @@ def faults_that_did_not_fire_are_named(case):
     # It dies at step 10 of its first life, and is not there for the second fault.
     faults = ["kill:replica=1,step=10", "kill:replica=1,step=11,phase=checkpoint"]
     run = case.train(sets=SETS, inject=faults)
-    told = f"planned, but not put in: {faults[1]}\n"
+    told = f"planned, but not injected: {faults[1]}\n"
     assert told in run.text() and run.summary()["faults_unfired"] == faults[1:], run.text()
     assert told in case.train(sets=SETS, inject=faults).text()
 

@@ -60,9 +60,10 @@ std::uint64_t digest_of_claims(std::string_view claims) {
 Error divergence(const Claims& own, const Claims& leaders, std::int64_t step, bool may_be_memory) {
   return {
       ErrorKind::invalid,
-      fmt::format("the workers have diverged after step {}: {}. Pass everything that changes from "
-                  "step to step to job.keep(), and compute what varies between processes in "
-                  "job.once(). An edit of the script during a run has the same effect{}",
+      fmt::format("the workers have diverged after step {}: {}. Either a restart has lost state "
+                  "that changes from step to step, or the script depends on what varies between "
+                  "processes, such as a clock (docs/launch_state.md). An edit of the script during "
+                  "a run has the same effect{}",
                   step, difference(own, leaders),
                   may_be_memory ? ". Otherwise memory is faulty: --rewind" : "")};
 }
@@ -104,7 +105,7 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
     return fail(
         ErrorKind::invalid,
         fmt::format("it has repeated step {}, and differs from the leader in {}. The "
-                    "script probably has state that a restart loses: pass that to job.keep(). "
+                    "script probably has state that a restart loses (docs/launch_state.md). "
                     "If it has none, this host or the leader's may be miscomputing",
                     step, split_claim(line.empty() ? other : line).first));
   }

@@ -1,7 +1,9 @@
 """Scripts that keep their own training loop: `teson launch` and `teson.join` (docs/launch.md)."""
 
-from typing import Any
+from os import PathLike
+from typing import Any, Union
 
+FilePath = Union[str, PathLike[str]]
 StateDict = dict[str, Any]  # what a checkpoint holds of one object; its keys are a stored format
 NamedObjects = dict[str, Any]  # live objects of the script, under names that all workers share
 

@@ -9,16 +9,19 @@ import runpy
 import subprocess
 import sys
 import types
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from .compat import PYTHON
+from .compat import PYTHON, Original
 from .main_process.rank_variables import compile_source
 from .preflight import entry_point, package_of
 from .runtime import process
 
 
 def run(command: list[str]) -> None:
-    """`command` is what follows `python`, or a console command with its arguments."""
+    """Runs `command` as the main program, and returns if it ends with status 0.
+
+    `command` is what follows `python`, or a console command with its arguments."""
     sys.argv = command[1:] if command[0] == "-m" else list(command)
     try:
         if command[0] == "-m":
@@ -44,27 +47,35 @@ def main() -> None:
 
 def _run_file(path: str) -> None:
     sys.path[0] = os.path.dirname(os.path.realpath(path))
-    linecache.getlines(path)  # as they are now, whatever happens to the file
-    if b"RANK" not in (source := pathlib.Path(path).read_bytes()):
+    linecache.getlines(path)  # This caches the source, which may be edited during the run.
+    source = pathlib.Path(path).read_bytes()
+    if b"RANK" not in source:
         runpy.run_path(path, run_name="__main__")
         return
+
+    # runpy would compile the file itself, without rewriting its reads of RANK.
     module = sys.modules["__main__"] = types.ModuleType("__main__")
     module.__file__ = path
     exec(compile_source(source, path), vars(module))
 
 
 def run_launched_scripts_here(package: str) -> None:
-    """A framework's command starts its training through a launcher, or in a second Python."""
+    """Makes training scripts run in this process when the command tries to launch them.
 
-    def start(original: Any, args: Any, *others: Any, **keywords: Any) -> Any:
-        is_passed_on = not keywords.keys() & {"stdout", "capture_output", "cwd", "shell"}
-        home = getattr(sys.modules.get(package), "__path__", ())
-        if not (is_passed_on and _run_here(args, keywords.get("env"), home)):
+    A framework's command starts its training through torchrun, `accelerate launch` or a second
+    Python, none of which would be a worker. `package` is the command's top-level package."""
+
+    def start(original: Original, args: Sequence[str], *others: object, **keywords: Any) -> object:
+        needs_child = keywords.keys() & {"stdout", "capture_output", "cwd", "shell"}
+        package_folders = getattr(sys.modules.get(package), "__path__", ())
+        if needs_child or not _run_here(args, keywords.get("env"), package_folders):
             return original(args, *others, **keywords)
         return subprocess.CompletedProcess(args, 0) if original.__name__ == "run" else 0
 
-    def become(original: Any, file: str, args: Any, *env: Any) -> None:
-        sys.exit(0) if _run_here(args, dict(*env), ()) else original(file, args, *env)
+    def become(original: Original, file: str, args: Sequence[str], *env: Any) -> None:
+        if _run_here(args, dict(*env), ()):
+            sys.exit(0)
+        original(file, args, *env)
 
     for name in ("run", "call"):
         PYTHON.wrap(f"subprocess:{name}")(start)
@@ -72,17 +83,26 @@ def run_launched_scripts_here(package: str) -> None:
         PYTHON.wrap(f"os:{name}")(become)
 
 
-def _run_here(words: Any, environment: Any, home: Any) -> bool:
-    """`home`: the folders of the command's package, whose files it may run without a launcher."""
+def _run_here(
+    words: object, environment: dict[str, str] | None, package_folders: Iterable[str]
+) -> bool:
+    """Runs the command line `words` if it launches a training script, and returns whether it did.
+
+    A plain `python FILE` counts as a launch only for a file in the `package_folders`."""
+    # Importing `current` would import torch.
     current: Any = sys.modules.get(f"{__package__}.current")
     if not isinstance(words, (list, tuple)) or (process.current and not process.is_main_thread()):
         return False
+    # Once the training has begun, a child process is the script's own business.
     if current and current.has_runner() and (current.has_joined() or current.runner().is_local):
         return False
+
+    # The launchers' own parsers know where their options end and the script's begin.
     program, *words = map(os.fsdecode, words)
     if os.path.basename(program).startswith("python") and words[:1] == ["-m"]:
         _, program, *words = words
-    if (program := os.path.basename(program)) in ("torchrun", "torch.distributed.run"):
+    program = os.path.basename(program)
+    if program in ("torchrun", "torch.distributed.run"):
         from torch.distributed.run import get_args_parser
 
         given = get_args_parser().parse_args(words)
@@ -90,13 +110,18 @@ def _run_here(words: Any, environment: Any, home: Any) -> bool:
         from accelerate.commands.launch import launch_command_parser  # type: ignore[import-untyped]
 
         given = launch_command_parser().parse_args(words[1:])
-    elif program.startswith("python") and words and words[0].startswith(tuple(home)):
+    elif program.startswith("python") and words and words[0].startswith(tuple(package_folders)):
         given = None
     else:
         return False
+
     if given:
-        words = ["-m"] * given.module + [given.training_script, *given.training_script_args]
+        words = [given.training_script, *given.training_script_args]
+        if given.module:
+            words.insert(0, "-m")
         print(f"teson: running {given.training_script} in the workers, without {program}")
     os.environ.update(dict(environment or {}).items() - os.environ.items())
-    run(words if words[0] == "-m" else [os.path.realpath(words[0]), *words[1:]])
+    if words[0] != "-m":
+        words[0] = os.path.realpath(words[0])
+    run(words)
     return True

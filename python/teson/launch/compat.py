@@ -16,6 +16,10 @@ from typing import Any, Callable, NamedTuple
 
 from . import Unsupported
 
+# This is a library's own function, as a wrapper gets it. Its signature varies between versions, so
+# wrappers pass on the arguments that they do not read, and annotate those as `object`.
+Original = Callable[..., Any]
+
 
 class Dependency(NamedTuple):
     """Names in one package, and the `versions` that are known to have them all.
@@ -30,11 +34,15 @@ class Dependency(NamedTuple):
 
     def check(self) -> None:
         """Raises Refusal if a name is missing."""
-        for owner, names in self.names.items():
-            for name in names.split():
-                self._find(owner, name.rstrip("="))
+        for owner in self.names:
+            for name in self.members(owner):
+                self._find(owner, name)
 
-    def replace(self, path: str, value: Any) -> None:
+    def members(self, owner: str) -> list[str]:
+        """Returns the names that are declared for `owner`, without the mark of a patch."""
+        return self.names[owner].replace("=", "").split()
+
+    def replace(self, path: str, value: object) -> None:
         """Patches "module:name" or "module:Class.name". Raises Refusal if that is missing."""
         setattr(*self._target(path), value)
 
@@ -45,7 +53,7 @@ class Dependency(NamedTuple):
 
         def install(wrapper: Callable[..., Any]) -> None:
             @functools.wraps(original)
-            def patched(*arguments: Any, **keywords: Any) -> Any:
+            def patched(*arguments: object, **keywords: object) -> object:
                 return wrapper(original, *arguments, **keywords)
 
             self.replace(path, patched if found is original else type(found)(patched))
@@ -67,7 +75,9 @@ class Dependency(NamedTuple):
         return inspect.getattr_static(*self._target(path), None)
 
     def _target(self, path: str) -> tuple[Any, str]:
-        owner, _, name = path.rpartition("." if "." in path.partition(":")[2] else ":")
+        """Returns the object and the attribute that a declared patch replaces."""
+        is_in_class = "." in path.partition(":")[2]
+        owner, _, name = path.rpartition("." if is_in_class else ":")
         if owner.endswith(".self"):
             owner = owner.removesuffix(".self")
             name = f"self.{name}"
@@ -75,6 +85,7 @@ class Dependency(NamedTuple):
         return self._find(owner, name), name.removeprefix("self.")
 
     def _find(self, owner: str, name: str) -> Any:
+        """Imports and returns `owner`. Raises Unsupported if it is missing, or lacks `name`."""
         module, _, path = owner.partition(":")
         try:
             parts = filter(None, path.split("."))
@@ -91,10 +102,12 @@ class Dependency(NamedTuple):
 
 
 def _has(owner: Any, name: str) -> bool:
+    """Whether `owner` has a declared name. A missing attribute raises AttributeError."""
     if name.startswith("self."):  # Some method of the class must use it.
         members = (each for cls in owner.__mro__ for each in vars(cls).values())
         codes = (inspect.unwrap(each).__code__ for each in members if inspect.isfunction(each))
-        return any(name[5:] in (*code.co_names, *code.co_consts) for code in codes)
+        attribute = name.removeprefix("self.")
+        return any(attribute in (*code.co_names, *code.co_consts) for code in codes)
     name, _, parameter = name.rstrip(")").partition("(")
     found = getattr(owner, name)
     return not parameter or parameter in inspect.signature(found).parameters
@@ -123,13 +136,13 @@ TORCH = Dependency(
     "torch",
     "2.8 to 2.13",
     {
-        "torch": "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_zero_ save= load=",
+        "torch": "_foreach_norm _foreach_copy_ _foreach_add_ save= load=",
         "torch:Tensor": "_version",
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
         "_disabled_torch_function_impl DispatchKey",
         "torch.distributed": "init_process_group=",
-        "torch.nn:Module": "self._modules self._parameters self._buffers "
+        "torch.nn:Module": "_apply self._modules self._parameters self._buffers "
         "self._non_persistent_buffers_set "
         "self._forward_pre_hooks self._forward_hooks",
         "torch.nn.modules.batchnorm": "_NormBase",

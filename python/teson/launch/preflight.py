@@ -8,12 +8,11 @@ import re
 import shlex
 import sys
 from importlib import metadata
-from typing import Any
 
 from . import Refusal
 
 
-def entry_point(name: str) -> Any:
+def entry_point(name: str) -> metadata.EntryPoint:
     """Returns a console command's entry point. Raises Refusal if this Python has none."""
     for package in metadata.distributions():
         for each in package.entry_points:
@@ -34,6 +33,7 @@ def package_of(command: list[str]) -> str:
 
 
 def _uses_trainer(command: list[str]) -> bool:
+    """Whether the command evidently relies on the integration of transformers.Trainer."""
     if package := package_of(command):
         return package in ("trl", "llamafactory", "swift", "axolotl")
     text = pathlib.Path(command[0]).read_bytes()
@@ -43,6 +43,7 @@ def _uses_trainer(command: list[str]) -> bool:
 
 
 def _check(command: list[str]) -> None:
+    """Raises Refusal if the command does not exist, or a library that it needs is too old."""
     oldest = {"torch": (2, 7), "transformers": (5, 3) if _uses_trainer(command) else (0, 0)}
     for name, wanted in oldest.items():
         found = next(iter(metadata.distributions(name=name)), None)

@@ -49,7 +49,8 @@ def leading_imports(source: bytes) -> Iterator[str]:
     """Yields a script's first statements, while they import libraries or set variables for them.
     Anything else might have effects, or change what a later import does."""
     module = ast.parse(source)
-    for node in module.body[ast.get_docstring(module) is not None :]:
+    first = 0 if ast.get_docstring(module) is None else 1
+    for node in module.body[first:]:
         if isinstance(node, ast.Import):
             is_safe = all(_is_library(each.name) for each in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -91,7 +92,9 @@ def import_lazy_attributes(source: bytes, names: dict[str, object]) -> None:
 
 
 def _lazy_attributes(source: bytes, names: dict[str, object]) -> list[tuple[ModuleType, str]]:
-    """There are none if the script may patch a library or its environment before it uses them."""
+    """Returns the attributes of modules that the script names, and that are not loaded yet.
+
+    Returns none if the script may patch a library or its environment before it uses them."""
     script = ast.parse(source)
     leading = set(leading_imports(source))
     script.body = [node for node in script.body if ast.unparse(node) not in leading]
@@ -101,8 +104,10 @@ def _lazy_attributes(source: bytes, names: dict[str, object]) -> list[tuple[Modu
             return []
         if not isinstance(node, (ast.Attribute, ast.Subscript)):
             continue
-        root, name, *_ = re.split(r"[.[]", text := ast.unparse(node))
-        if not isinstance(module := names.get(root), ModuleType):
+        text = ast.unparse(node)
+        root, name, *_ = re.split(r"[.[]", text)
+        module = names.get(root)
+        if not isinstance(module, ModuleType):
             continue
         if not isinstance(node.ctx, ast.Load) or text.startswith(_SETTERS):
             return []
@@ -123,6 +128,8 @@ def wait_for_rank() -> None:
         if sockets:
             os.dup2(sockets[0], link.detach())
             os.close(sockets[0])
+
+    # The order is the log's path, and then a NAME=VALUE for each environment variable.
     log, *variables = order.split(b"\0")
     os.environb.update(each.partition(b"=")[::2] for each in variables)
     with open(log, "ab") as file:
@@ -131,6 +138,7 @@ def wait_for_rank() -> None:
 
 
 def _is_library(name: str) -> bool:
+    """Whether a module is installed or built in, and so is not the script's own."""
     spec = importlib.util.find_spec(name.partition(".")[0])
     if spec is None or spec.origin is None:
         return False
@@ -138,6 +146,7 @@ def _is_library(name: str) -> bool:
 
 
 def _expect_room(memory: int) -> None:
+    """Exits unless a good part of the workers' `memory`, in bytes, is still free."""
     sizes = dict(re.findall(r"(\w+): +(\d+) kB", pathlib.Path("/proc/meminfo").read_text()))
     total, free = (int(sizes[name]) << 10 for name in ("MemTotal", "MemAvailable"))
     used = total - free

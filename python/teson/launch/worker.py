@@ -34,7 +34,7 @@ _LAUNCHER_VARIABLES = (
 
 
 def _finish() -> None:
-    """The job counts as completed only after the script's threads and exit handlers."""
+    """Ends the job after the script's threads and exit handlers, which may still write results."""
     threading._shutdown()  # type: ignore[attr-defined]
     process.run_exit_handlers()
     gc.collect()  # It closes the files that the script has left open.
@@ -42,6 +42,7 @@ def _finish() -> None:
 
 
 def _end_job() -> None:
+    """Reports the script's end. Raises Refusal if it has never joined the job."""
     process.worker().output.end_lines()
     current: Any = sys.modules.get(f"{__package__}.current")
     if not current or not current.has_joined():
@@ -50,7 +51,7 @@ def _end_job() -> None:
 
 
 def _follow_exit(worker: process.Process) -> None:
-    """Some scripts end with os._exit(0), to get past a library's threads."""
+    """Ends the job also on os._exit(0), which some scripts use to get past a library's threads."""
 
     @compat.PYTHON.wrap("os:_exit")
     def end_and_exit(exit_at_once: Callable[[int], NoReturn], status: int) -> NoReturn:
@@ -60,13 +61,15 @@ def _follow_exit(worker: process.Process) -> None:
 
 
 def _adapt(worker: process.Process) -> None:
+    """Installs all patches. Those of a library take effect when it is imported."""
     settings = worker.settings
     compat.PYTHON.check()
     if settings["train.device"] == "cuda":
         adapt_gpu_libraries()
     adapt_libraries(settings["train.seed"], settings["cluster.shards"] > 1)
     _follow_exit(worker)
-    rank_variables.install(package := package_of(_command(worker)))
+    package = package_of(_command(worker))
+    rank_variables.install(package)
     run_launched_scripts_here(package)
 
 
@@ -77,7 +80,9 @@ def _command(worker: process.Process) -> list[str]:
 
 
 def _stand_by(worker: process.Process) -> None:
-    """An error ends this process, and a replacement then starts cold."""
+    """Does the script's imports, and waits until this process is to replace a worker.
+
+    An error ends this process, and a replacement then starts cold."""
     with no_gpu_yet(worker):
         _adapt(worker)
         standby.import_ahead(_command(worker), worker.library.teson_script_host_memory())
@@ -86,6 +91,7 @@ def _stand_by(worker: process.Process) -> None:
 
 
 def main() -> None:
+    """Attaches to the controller, runs the script, and reports how it has ended."""
     worker = process.current = process.Process(with_libtorch="--libtorch" in sys.argv[1:])
     for name in _LAUNCHER_VARIABLES:
         os.environ.pop(name, None)
@@ -93,10 +99,12 @@ def main() -> None:
         worker.settings = json.loads(standby_settings)
         _stand_by(worker)
     worker.attach()
+
     # A worker leaves SIGTERM to the controller, but the script's children must not ignore it.
     signal.signal(signal.SIGTERM, lambda *_: None)
     signal.siginterrupt(signal.SIGTERM, False)
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+
     try:
         show_one_gpu(worker)
         if not standby_settings:

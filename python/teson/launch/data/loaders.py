@@ -1,7 +1,12 @@
 """Journals every DataLoader, for Trainers and hand-written loops alike.
 
-Journaling changes no batch. It notes how each pass over a loader began and how far it has got, so
-that a restarted worker can repeat the running pass without the earlier ones.
+A *pass* is one iteration over a loader, usually an epoch. A loader's *journal* notes how each pass
+began and how far it has got, so that a restarted worker can repeat the running pass without the
+earlier ones. Journaling changes no batch.
+
+A *cursor* is the `state_dict` of a loader or stream that can seek. The *goal* is the saved journal
+at the step that a restarted worker is heading for. On its way there, the worker also restores the
+journals that were saved as each enclosing loop began.
 """
 
 from __future__ import annotations
@@ -10,9 +15,10 @@ import collections
 import itertools
 import weakref
 from collections.abc import Container, Iterator
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
 from teson.launch import NamedObjects, StateDict
+from teson.launch.compat import Original
 from teson.launch.runtime import randomness
 from teson.launch.state.values import digest, is_data
 
@@ -21,25 +27,36 @@ from .starter import PassStarter
 from .streams import note_pass
 from .tape import Tape, TapedIterator
 
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+
 journals = weakref.WeakValueDictionary[str, "LoaderJournal"]()
 _made = collections.Counter[str]()
 
 
-def journal_of(loader: Any) -> LoaderJournal | None:
+def journal_of(loader: DataLoader[object]) -> LoaderJournal | None:
     """Returns the loader's journal, unless it is a copy or was made in an item."""
     journal = getattr(loader, "__dict__", {}).get("_teson_journal")
     return journal if journal and journal.loader() is loader else None
+
+
+class _PassRecord(NamedTuple):
+    """What a journal saves of a pass. Unlike the pass, it keeps no loader workers alive."""
+
+    tape: Tape
+    notes: StateDict
 
 
 class LoaderPass(TapedIterator):
     """What `iter(loader)` returns. The first call on its tape is that `iter`."""
 
     def __init__(self, journal: LoaderJournal, number: int, saved: StateDict | None) -> None:
+        """Begins pass `number`, counted from 1. If it was `saved`, it begins as it did then."""
         self.journal = journal
         self.number = number
         self.loader = journal.loader()
         self.tape = Tape(journal.pipeline)
-        self._seeking = iter(())
+        self._seeking: Iterator[object] = iter(())
         self._has_begun = number == 1 and journal.starter.has_begun_early()
         journal.search()
         if saved:
@@ -47,6 +64,8 @@ class LoaderPass(TapedIterator):
         if saved and not self._has_begun:
             journal.starter.restart_workers(saved["workers"])
             journal.pipeline.rewind(saved["pipeline"])
+
+        # The notes go into checkpoints, so their keys are a stored format.
         self.notes = saved or {"pipeline": journal.pipeline.state(with_orders=True), "cursor": None}
         self.source = self.tape.call(journal.starter.start)
         self.notes = self.notes | {"workers": journal.starter.worker_states}
@@ -55,11 +74,13 @@ class LoaderPass(TapedIterator):
     def __len__(self) -> int:
         return len(self.loader)
 
-    def fetch(self) -> Any:
+    def fetch(self) -> object:
         """Returns the next batch. Beyond the recorded ones, it also notes the cursor before it."""
         if self.tape.calls <= self.tape.recorded_calls:
+            # `self` marks the end of the seeking, since a skipped batch is None.
             batch = next(self._seeking, self)
             return next(self.source) if batch is self else batch
+
         cursor = None if self._stateful is None else self._stateful.state_dict()
         self._seeking = iter(())
         self.notes.update(cursor=None, is_midway=False)  # in case it ends here
@@ -72,9 +93,12 @@ class LoaderPass(TapedIterator):
         if self.notes["cursor"] and self._stateful is not None and self.tape.calls == 1:
             self._seeking = self._seek(self.tape.recorded_calls, *self.notes["cursor"])
 
-    def _seek(self, calls: int, cursor: Any, expected: int) -> Iterator[Any]:
-        """Yields None for each skipped batch, and then the last recorded one. It jumps to `cursor`,
-        and reads from the start if that batch lacks the `expected` digest."""
+    def _seek(self, calls: int, cursor: StateDict, expected: int) -> Iterator[object]:
+        """Yields None for each skipped batch, and then the last recorded batch.
+
+        It jumps to `cursor`. If the batch there lacks the `expected` digest, it reads the pass from
+        its start instead."""
+        # Of the calls, the first was `iter`, and the last one is made below.
         yield from itertools.repeat(None, calls - 2)
         # A `state_dict` may leave something out, as `datasets` does a shuffle buffer.
         for state, first in ((cursor, calls), ({}, 2)):
@@ -92,7 +116,7 @@ class LoaderPass(TapedIterator):
             note_pass(self._stateful, False)  # The script may also read it without a loader.
         yield batch
 
-    def _restart(self, cursor: Any) -> None:
+    def _restart(self, cursor: StateDict) -> None:
         """Opens this pass again at `cursor`, or at its start if that is empty."""
         starter = self.journal.starter
         workers = self.notes["workers"]
@@ -100,14 +124,22 @@ class LoaderPass(TapedIterator):
         starter.restart_workers(None if cursor else workers)
         self.journal.pipeline.rewind(self.notes["pipeline"])
         self.tape.prepare(1)
-        has_seeds = self._has_begun or (cursor and workers)
-        self.source = starter.start_as_at_first() if has_seeds else starter.start()
+        # In these cases, the recorded `iter` found its workers running, and drew no seeds.
+        if self._has_begun or (cursor and workers):
+            self.source = starter.start_as_at_first()
+        else:
+            self.source = starter.start()
 
 
 class LoaderJournal:
-    """A loader is known by the place in the script's loops at which it was made."""
+    """Records the passes over one loader, and restores them in another process.
 
-    def __init__(self, loader: Any, iterate: Callable[[Any], Any], place: tuple[int, ...]) -> None:
+    Its `key` is the same on all workers. That names the place in the script's loops at which the
+    loader was made, since a restarted worker never makes the loaders of skipped iterations."""
+
+    def __init__(
+        self, loader: DataLoader[object], iterate: Original, place: tuple[int, ...]
+    ) -> None:
         """`iterate` is the loader's original `__iter__`."""
         kind = f"{place} {type(loader.dataset).__name__} {loader.batch_size}"
         _made[kind] += 1
@@ -117,9 +149,10 @@ class LoaderJournal:
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
-        self._count = 0
+        self._count = 0  # of the passes that have begun
+        # A pass is open for as long as the script holds its iterator.
         self._passes = weakref.WeakValueDictionary[int, LoaderPass]()
-        self._latest: tuple[Tape, StateDict] | None = None
+        self._latest: _PassRecord | None = None
         # A generator that held a pass of a kept loader starts anew in a restarted worker, and its
         # `iter` must continue that pass. Until then, this is the saved journal.
         self._interrupted: StateDict | None = None
@@ -138,23 +171,33 @@ class LoaderJournal:
         self.pipeline.search(**self.parts())
 
     def _is_seekable(self) -> bool:
+        """Whether each batch follows from its indices alone, so that nothing needs restoring."""
         return getattr(self.loader().dataset, "_teson_is_seekable", False)
 
     def begin_pass(self, place: tuple[int, ...], goal: StateDict | None) -> LoaderPass:
-        """Begins the next pass, as it was recorded if the journal that is the `goal` has it."""
+        """Implements `iter(loader)` at a `place` in the script's loops.
+
+        If the `goal` has recorded this pass, it begins as it did then."""
         if saved := self._interrupted:
             self._interrupted = None
-            if (continued := self._continue(saved, goal or saved)).notes.get("is_midway", True):
+            continued = self._continue(saved, goal or saved)
+            if continued.notes.get("is_midway", True):
                 continued.notes.setdefault("place", place)
                 return continued
+
         self._count += 1
-        self.starter.first_random = goal["first_random"] if goal else self.starter.first_random
-        opened = self._open(self._count, goal["passes"].get(self._count) if goal else None)
+        recorded = None
+        if goal:
+            self.starter.first_random = goal["first_random"]
+            recorded = goal["passes"].get(self._count)
+        opened = self._open(self._count, recorded)
         opened.notes.setdefault("place", place)
         return opened
 
     def _continue(self, saved: StateDict, goal: StateDict) -> LoaderPass:
-        """The pass has drawn its seeds before the restart, so this leaves no trace in any state."""
+        """Reopens the interrupted pass where it was `saved`.
+
+        The pass drew its seeds before the restart, so this leaves all random state as it is."""
         self.search()
         state = self.pipeline.state(with_orders=True)
         with randomness.seeded():
@@ -170,7 +213,7 @@ class LoaderJournal:
     def _open(self, number: int, saved: StateDict | None) -> LoaderPass:
         opened = self._passes[number] = LoaderPass(self, number, saved)
         if number == self._count:
-            self._latest = opened.tape, opened.notes
+            self._latest = _PassRecord(opened.tape, opened.notes)
         return opened
 
     def save(self) -> StateDict:
@@ -178,18 +221,24 @@ class LoaderJournal:
         self.search()
         if self._interrupted:
             return self._interrupted | {"pipeline": self.pipeline.state(with_orders=True)}
+
         passes = {number: (each.tape, each.notes) for number, each in self._passes.items()}
         is_open = self._count in passes
         open_ = sorted(number for number, (tape, _) in passes.items() if tape.is_repeatable)
-        passes |= {self._count: self._latest} if self._latest else {}
+        if self._latest:
+            passes[self._count] = self._latest
         for _, notes in passes.values():
-            notes["cursor"] = notes["cursor"] if is_data(notes["cursor"]) else None
+            if not is_data(notes["cursor"]):
+                notes["cursor"] = None
+
         return {
             "count": self._count,
             "is_primed": self.starter.is_primed(),
             "open": open_,
             "passes": {
-                n: x | {"tape": t.save()} for n, (t, x) in passes.items() if t.is_repeatable
+                number: notes | {"tape": tape.save()}
+                for number, (tape, notes) in passes.items()
+                if tape.is_repeatable
             },
             "pipeline": self.pipeline.state(with_orders=True),
             "first_random": self.starter.first_random,
@@ -197,8 +246,10 @@ class LoaderJournal:
         }
 
     def restore(self, saved: StateDict, goal: StateDict, reads_kept_state: bool) -> None:
-        """Moves on to where the loader was `saved`, on the way to the `goal`. A loader that
-        `reads_kept_state` may change it too, and so rereads no batch once that is loaded."""
+        """Advances the loader to where it was `saved`, on the way to the `goal`.
+
+        A loader that `reads_kept_state` may also change that state, so it must not read any batch
+        again after the state has been loaded."""
         count = saved["count"]
         if self._count > count or self._is_seekable():
             return
@@ -211,7 +262,9 @@ class LoaderJournal:
         self.starter.first_random = goal["first_random"]
         for number, held in sorted(self._match(saved).items()):
             self.resume(number, saved, goal, held)
-        is_behind = not (self._latest and self._latest[0].recorded_calls)
+
+        # The latest pass has not been repeated if the script holds no iterator for it here.
+        is_behind = not (self._latest and self._latest.tape.recorded_calls)
         self._interrupted = None
         self._may_reread = not reads_kept_state
         if is_behind and saved["kept"] and count == goal["count"]:
@@ -222,17 +275,24 @@ class LoaderJournal:
         self.pipeline.load(saved["pipeline"])
 
     def differences(self, saved: StateDict, named: Container[int]) -> list[str]:
-        """Returns what `restore` has left different, except for the `named` passes."""
+        """Returns a name for a warning if `restore` has lost an unfinished pass.
+
+        The `named` passes are held by variables, which the caller reports itself."""
         if self._count != saved["count"] or self.starter.is_kept or self._is_seekable():
             return []
         lost = (n for n in saved["open"] if n not in self._passes and n not in named)
-        return ["iter(DataLoader)"] * any(saved["passes"][n].get("is_midway") for n in lost)
+        if any(saved["passes"][number].get("is_midway") for number in lost):
+            return ["iter(DataLoader)"]
+        return []
 
     def _match(self, saved: StateDict) -> dict[int, LoaderPass]:
-        """Pairs the saved open passes with those that the script holds here. Having skipped some,
-        this worker has numbered them differently, or holds one that the others have replaced."""
+        """Returns the passes that the script holds here, by the numbers of the saved open passes.
+
+        A worker that has skipped some passes numbers the rest differently, or still holds one that
+        the other workers have replaced."""
         own = dict(self._passes)
         matched = dict[int, LoaderPass]()
+        # The most reliable rule has the first choice.
         rules: list[Callable[[int, LoaderPass], object]] = [
             lambda number, held: held.tape.recorded_calls and held.number == number,
             lambda number, held: held.notes["place"] == saved["passes"][number]["place"],
@@ -252,7 +312,10 @@ class LoaderJournal:
         tape = saved["passes"][number]["tape"]
         if held is None or held.number != number or not held.tape.recorded_calls:
             opened = self._open(number, goal["passes"].get(number) or saved["passes"][number])
-            held = self._passes[number] = opened if held is None else held
+            if held is None:
+                held = opened
+            self._passes[number] = held
+            # The script refers to `held`, so that very object must become the new pass.
             held.__dict__ = vars(opened)
         held.tape.follow(tape)
         if tape["calls"] == held.tape.recorded_calls:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 
-from teson.launch.compat import TORCH
+from teson.launch.compat import TORCH, Original
 from teson.launch.runtime import randomness
 from teson.launch.state.values import ValueWriter, from_bytes
 
 from .pipeline import Pipeline
 from .streams import note_pass
+
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
 
 
 class WorkerProbe:
@@ -19,7 +22,9 @@ class WorkerProbe:
 
     With `states` from `collect`, the workers take these over as they begin their second pass."""
 
-    def __init__(self, loader: Any, states: list[bytes] | None, has_cursor: bool) -> None:
+    def __init__(
+        self, loader: DataLoader[object], states: list[bytes] | None, has_cursor: bool
+    ) -> None:
         self._initialize = loader.worker_init_fn
         self._count = loader.num_workers
         # A full pipe must not block a report, since torchdata's `iter` waits for the workers.
@@ -28,15 +33,20 @@ class WorkerProbe:
         self._has_cursor = has_cursor
 
     def collect(self) -> list[bytes]:
-        """Waits for the reports. If a worker dies, torch's handler of SIGCHLD ends the wait."""
+        """Waits for each loader worker's state, and returns them in the workers' order.
+
+        If a worker dies, torch's handler of SIGCHLD ends the wait."""
         return [state for _, state in sorted(self._queue.get() for _ in range(self._count))]
 
     def __call__(self, worker: int) -> None:
+        """Runs in the loader's worker process, where torch makes a new fetcher for each pass."""
         pipeline = Pipeline()
         is_first = True
 
         @TORCH.wrap("torch.utils.data.dataloader:_DatasetKind.create_fetcher")
-        def begin_pass(create: Any, kind: int, dataset: Any, batches: bool, *others: Any) -> Any:
+        def begin_pass(
+            create: Original, kind: int, dataset: object, batches: bool, *others: object
+        ) -> object:
             nonlocal is_first
             info = torch.utils.data.get_worker_info()
             if info and dataset is info.dataset:  # and not that of a loader within it
@@ -51,6 +61,7 @@ class WorkerProbe:
             self._initialize(worker)
 
     def _exchange(self, worker: int, pipeline: Pipeline) -> None:
+        """Loads this worker's saved state if one is pending, and then reports its state."""
         if self._states and len(self._states) == self._count:
             random_state, state = from_bytes(self._states[worker], torch.device("cpu"))
             randomness.set_state(random_state)

@@ -20,7 +20,8 @@ _FILES_MAX = 1 << 16
 _PARTS = re.compile("Sampler|Collat")
 _NUMBERS = (int, float)
 
-State = dict[str, tuple[Any, Any]]  # by path: a kind or an index into GENERATORS, and a value
+# Each path has a kind and a value. The kind is "number", "pid", "order", or an index of GENERATORS.
+State = dict[str, tuple[Any, Any]]
 
 
 def are_equal(left: Any, right: Any) -> bool:
@@ -31,6 +32,7 @@ def are_equal(left: Any, right: Any) -> bool:
         return left.shape == right.shape and bool((left == right).all())
     if isinstance(left, dict):
         return left.keys() == right.keys() and all(are_equal(left[k], right[k]) for k in left)
+    # A long tuple is the state of Python's generator, which has only integers.
     if isinstance(left, tuple) and len(left) == len(right) < 8:
         return all(map(are_equal, left, right))
     return bool(left == right)
@@ -48,17 +50,17 @@ class Pipeline:
         self._changed: set[str] = set()
         self._stamps: dict[str, int] = {}  # of the orders, when they were first found
 
-    def search(self, dataset: Any, **parts: Any) -> None:
+    def search(self, dataset: Any, **parts: object) -> None:
         """Finds the variables in a loader's parts anew."""
         if hasattr(type(dataset), "_teson_parts"):  # It is a wrapper of ours that also collates.
             dataset, parts["collate_fn"] = dataset._teson_parts()
 
-        def has_counters(value: Any) -> bool:
+        def has_counters(value: object) -> bool:
             # Libraries wrap these in each other, and give them no common base class.
             is_part = _PARTS.search(type(value).__name__) or id(value) in map(id, parts.values())
             return has_generators(value) and bool(is_part or is_user_object(value))
 
-        def has_generators(value: Any) -> bool:
+        def has_generators(value: object) -> bool:
             is_trainer = "callback_handler" in vars(value)
             return not is_trainer and not isinstance(value, (torch.nn.Module, *GENERATORS))
 
@@ -66,7 +68,9 @@ class Pipeline:
         excluded = () if isinstance(dataset, IterableDataset) else [id(dataset)]
         counters = {v.path: v for v in walk(roots, _VARIABLES_MAX, has_counters, excluded)}
         others = list(walk(roots, _VARIABLES_MAX, has_generators))
-        self._variables = counters | {v.path: v for v in others if type(v.value) in GENERATORS}
+        generators = {each.path: each for each in others if type(each.value) in GENERATORS}
+        self._variables = counters | generators
+
         for path in self._variables.keys() - self._initial.keys():
             self._initial[path] = saved = _saved(self._variables[path], with_orders=True)
             if saved and saved[0] == "order":
@@ -76,12 +80,13 @@ class Pipeline:
         """Returns a copy of the state. Orders are too long to be copied for each batch."""
         state = {}
         for path, variable in self._variables.items():
-            copies = with_orders and (
+            copies_order = with_orders and (
                 path in self._changed
                 or path not in self._stamps
                 or stamp(variable.read()) != self._stamps[path]
             )
-            if (saved := _saved(variable, copies)) is None:
+            saved = _saved(variable, copies_order)
+            if saved is None:
                 continue
             is_generator = type(saved[0]) is int
             if is_generator or path in self._changed or not are_equal(saved, self._initial[path]):
@@ -105,20 +110,29 @@ class Pipeline:
                     variable.assign(list(numpy.asarray(saved, object)))
                 else:
                     variable.assign(saved.copy())
-            elif isinstance(kind, str):
-                variable.assign(os.getpid() if kind == "pid" else saved)
+            elif kind == "pid":
+                variable.assign(os.getpid())
+            elif kind == "number":
+                variable.assign(saved)
             else:
                 if type(value) is not GENERATORS[kind]:  # It is made on first use.
-                    variable.assign(value := new_generator(GENERATORS[kind]))
+                    value = new_generator(GENERATORS[kind])
+                    variable.assign(value)
                 load_state(value, saved)
 
     def rewind(self, state: State) -> None:
-        """Loads an earlier state with orders. What that lacks had not changed yet."""
+        """Goes back to an earlier result of `state(with_orders=True)`.
+
+        A variable that it lacks had not changed by then, and gets its initial value."""
         self.state(with_orders=True)  # That notices what has changed since.
-        self.load({p: s for p, s in self._initial.items() if s and p in self._changed} | state)
+        initial = {
+            path: saved for path, saved in self._initial.items() if saved and path in self._changed
+        }
+        self.load(initial | state)
 
 
 def _saved(variable: Variable, with_orders: bool) -> tuple[Any, Any] | None:
+    """Returns a variable's entry for a State, or None if its value is not state."""
     value = variable.read()
     if type(value) in GENERATORS:
         return GENERATORS.index(type(value)), state_of(value)
@@ -126,6 +140,8 @@ def _saved(variable: Variable, with_orders: bool) -> tuple[Any, Any] | None:
         # transformers' collators note which process has made their generator.
         is_pid = "pid" in str(variable.key) and value == os.getpid()
         return ("pid", None) if is_pid else ("number", value)
+
+    # A stream may shuffle its list of files in place, and a sampler its indices.
     if with_orders and type(value) is list and 1 < len(value) <= _FILES_MAX:
         if set(map(type, value)) <= {str, pathlib.PosixPath}:
             return "order", value.copy()

@@ -1,4 +1,8 @@
-"""The sources of data and randomness that a script need not keep, since they are found."""
+"""Finds, saves and restores a script's loaders, iterators and random number generators.
+
+The script need not pass these to `job.keep`. An iterator cannot be serialized, so a restarted
+worker calls its own as often as the saved one was called (tape.py), and checks the last value.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import inspect
 import itertools
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 import torch
 
@@ -20,11 +24,15 @@ from teson.launch.state.variables import Variable, is_user_object, uses_of, walk
 from .loaders import LoaderJournal, LoaderPass, journals
 from .tape import Tape, TapedIterator
 
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+
 _VARIABLES_MAX = 4000
 _USES_MAX = 400
 _OBSERVED_CALLS_MAX = 64  # between two calls of the job
 # Returns the number of rounds so far, and the script's place in its loops.
 Progress = Callable[[], tuple[int, tuple[int, ...]]]
+RandomState = tuple[randomness.State, StateDict]  # the global generators, and the script's own
 
 
 class _Generators(NamedObjects):
@@ -45,24 +53,35 @@ class _FoundIterator(TapedIterator):
 
     def __init__(self, source: Iterator[Any], tape: Tape, progress: Progress) -> None:
         super().__init__(source, tape)
-        self.depth = 0  # Others with a lower one call it.
+        self.depth = 0  # Iterators of a lower depth call this one.
         self._progress = progress
-        self._since = (progress(), 0)
-        self.last_stamp: Callable[[], int] = lambda: 0
+        self._last_progress = progress()
+        self._calls_at_progress = 0
+        self.last_stamp: Callable[[], int] = lambda: 0  # a digest of the latest value
 
-    def __next__(self) -> Any:
-        if (before := self._progress()) != self._since[0]:
-            self._since = before, self.tape.calls
-        is_observed = self.tape.calls - self._since[1] < _OBSERVED_CALLS_MAX
+    def __next__(self) -> object:
+        before = self._progress()
+        if before != self._last_progress:
+            self._last_progress = before
+            self._calls_at_progress = self.tape.calls
+        # Observing each call would be too slow for an iterator over single tokens.
+        is_observed = self.tape.calls - self._calls_at_progress < _OBSERVED_CALLS_MAX
+
         self.depth = max(self.depth, self._running)
         _FoundIterator._running += 1
         try:
-            value = self.tape.call(self.fetch) if is_observed else self.tape.skim(self.fetch)
+            call = self.tape.call if is_observed else self.tape.skim
+            value = call(self.fetch)
         finally:
             _FoundIterator._running -= 1
         self.tape.is_repeatable &= self._progress() == before  # It has not called the job.
-        # The script may change a batch in place, but hardly one of thousands of tokens.
-        self.last_stamp = partial(int, stamp(value)) if is_observed else partial(stamp, value)
+
+        # The script may change a batch in place, so that is stamped at once. It will hardly change
+        # one of thousands of tokens, which is stamped only when needed.
+        if is_observed:
+            self.last_stamp = partial(int, stamp(value))
+        else:
+            self.last_stamp = partial(stamp, value)
         return value
 
 
@@ -77,7 +96,7 @@ class DataSources:
         self._goal: StateDict = {}  # the journals at the position that this worker seeks
 
     def seek(self, saved: StateDict | None) -> None:
-        """Names the result of `save` that this worker is on its way to, or None once there."""
+        """Sets the result of `save` that this worker is heading for, or None once it is there."""
         self._goal = saved["loaders"] if saved else {}
 
     def begin_pass(self, journal: LoaderJournal) -> LoaderPass:
@@ -87,24 +106,31 @@ class DataSources:
     def adopt(
         self, roots: list[Variable], temporaries: frozenset[str], iterable: Iterable[Any]
     ) -> Iterable[Any]:
-        """Starts to record the iterators in these variables, as a loop begins. Returns what the
-        loop is to iterate over."""
+        """Replaces the iterators in `roots` by recording ones, as a loop begins.
+
+        `temporaries` are the variables that the loop always assigns before it reads them. Returns
+        `iterable`, or its replacement if it is one of those iterators."""
         taped: dict[int, Any] = {}
         self._temporaries = temporaries
         for variable in self._search(roots):
-            if variable.owner is not None and self._is_untaped_iterator(value := variable.value):
+            value = variable.value
+            if variable.owner is not None and self._is_untaped_iterator(value):
                 new = _FoundIterator(value, Tape(self._generators), self._progress)
                 variable.assign(taped.setdefault(id(value), new))
         return taped.get(id(iterable), iterable)  # type: ignore[no-any-return]
 
     def _search(self, roots: list[Variable]) -> list[Variable]:
-        def opens(value: Any) -> bool:  # An iterator's own iterators advance with it.
+        """Returns the variables that `roots` lead to, and notes the random number generators."""
+
+        def opens(value: object) -> bool:  # An iterator's own iterators advance with it.
             return is_user_object(value) and not hasattr(type(value), "__next__")
 
+        # The registry and the journals restore these objects themselves.
         kept = [x for x in self._registry.objects.values() if not isinstance(x, torch.nn.Module)]
         parts = [part for each in _journals() for part in each.parts().values()]
         excluded = (id(each) for each in kept + parts if type(each) not in GENERATORS)
         found = list(walk(roots, _VARIABLES_MAX, opens, excluded))
+
         self._generators.clear()
         self._generators |= {v.path: v.value for v in found if type(v.value) in GENERATORS}
         for index, module in enumerate(self._registry.modules()):
@@ -113,45 +139,50 @@ class DataSources:
                     self._generators[f"module {index}.{name}"] = each
         return found
 
-    def _is_untaped_iterator(self, value: Any) -> bool:
+    def _is_untaped_iterator(self, value: object) -> bool:
+        """Whether it is one of Python's own iterators, whose calls a restart could repeat."""
         cls = type(value)
         if not hasattr(cls, "__next__") or cls.__module__ not in ("builtins", "itertools"):
             return False
         if not inspect.isgenerator(value):
             return True
-        if (frame := value.gi_frame) is None or value.gi_running or is_internal(frame):
+        frame = value.gi_frame
+        if frame is None or value.gi_running or is_internal(frame):
             return False
         return not self._needs_loaded_state(value)
 
-    def _needs_loaded_state(self, source: Any) -> bool:
-        """Whether it uses more of the kept state than counters and weights, or a variable that the
-        loop assigns. Its calls cannot be repeated then, since a new worker has neither yet."""
+    def _needs_loaded_state(self, source: object) -> bool:
+        """Whether `source` uses something that a new worker lacks while it repeats the calls.
 
-        def is_harmless(kept: Any) -> bool:
-            is_counters = (
-                type(kept) is dict and kept and set(map(type, kept.values())) <= {int, float}
-            )
-            return bool(is_counters) or isinstance(kept, (torch.nn.Module, *GENERATORS))
+        That is a variable which the loop assigns, or kept state other than counters, weights and
+        random number generators."""
+
+        def is_harmless(kept: object) -> bool:
+            if type(kept) is dict and kept:
+                return set(map(type, kept.values())) <= {int, float}
+            return isinstance(kept, (torch.nn.Module, *GENERATORS))
 
         ids, names = uses_of(source, _USES_MAX)
         loaders = () if _counts_batches(source) else self._registry.loaders.values()
         kept = *self._registry.objects.values(), *loaders
-        return bool(names & self._temporaries) or any(
-            id(x) in ids and not is_harmless(x) for x in kept
-        )
+        if names & self._temporaries:
+            return True
+        return any(id(each) in ids and not is_harmless(each) for each in kept)
 
-    def _finds_its_place(self, loader: Any) -> bool:
+    def _finds_its_place(self, loader: DataLoader[object]) -> bool:
+        """Whether the loader reads a stream that takes its position from the loaded state."""
         is_stream = isinstance(loader.dataset, torch.utils.data.IterableDataset)
         return is_stream and not loader.num_workers and self._needs_loaded_state(loader.dataset)
 
-    def random_state(self) -> Any:
+    def random_state(self) -> RandomState:
         """Returns the state of the global generators, and of those that were found last."""
         return randomness.get_state(), self._generators.state()
 
-    def set_random_state(self, state: Any) -> None:
+    def set_random_state(self, state: RandomState) -> None:
         """Restores a result of `random_state`."""
-        randomness.set_state(state[0])
-        self._generators.load(state[1])
+        global_state, found_state = state
+        randomness.set_state(global_state)
+        self._generators.load(found_state)
 
     def save(self, roots: list[Variable]) -> StateDict:
         """Returns where all loaders are, and all sources in these variables."""
@@ -165,9 +196,12 @@ class DataSources:
                 iterators[path] = value.depth, value.tape.save(), value.last_stamp()
             elif type(value) is LoaderPass:
                 passes[path] = value.journal.key, value.number
+
         # A new worker never makes the loaders of earlier iterations.
-        place = self._progress()[1]
-        reached = (j for j in _journals() if j.iterations == place[:-1][: len(j.iterations)])
+        running = self._progress()[1][:-1]
+        reached = (
+            each for each in _journals() if each.iterations == running[: len(each.iterations)]
+        )
         return {
             "loaders": {each.key: each.save() for each in reached},
             "iterators": iterators,
@@ -180,51 +214,66 @@ class DataSources:
         """Advances everything to where it was `saved`. Returns the variables where that failed."""
         found = self._search(roots)
         with randomness.seeded():
-            failed = _repeat_iterators(found, saved["iterators"]) + self._restore_loaders(
-                found, saved
-            )
+            failed = _repeat_iterators(found, saved["iterators"])
+            failed += self._restore_loaders(found, saved)
         self._generators.load(saved["generators"])
         return failed + [each.path for each in found if each.path in saved["lost"]]
 
     def _restore_loaders(self, found: list[Variable], saved: StateDict) -> list[str]:
-        failed = []
+        """Restores each saved journal. Returns the names of the passes that were lost."""
+        failed: list[str] = []
         states = saved["loaders"]
         kept = set(map(id, self._registry.objects.values()))
         for journal in (each for each in _journals() if each.key in states):
             state = states[journal.key]
             loader = journal.loader()
+            # These are the loader's passes that were in variables, as after `it = iter(loader)`.
             named = {path: n for path, (key, n) in saved["passes"].items() if key == journal.key}
             variables = [each for each in found if each.path in named]
             if named and not variables and all(map(str.isidentifier, named)):
                 state = state | {"kept": None}  # The script has left that pass, and begins another.
             if variables and (id(loader) in kept or self._finds_its_place(loader)):
-                failed += [] if kept & {id(loader), id(loader.dataset)} else list(named)
+                # Such a pass is not repeated, so only a kept object can restore its position.
+                if not kept & {id(loader), id(loader.dataset)}:
+                    failed += named
                 continue
+
             goal = self._goal.get(journal.key, state)
             for variable in variables:
                 if getattr(variable.value, "journal", None) is not journal:
                     variable.assign(journal.resume(named[variable.path], state, goal, None))
             journal.restore(state, goal, self._needs_loaded_state(journal.parts()))
             failed += journal.differences(state, named.values())
+
+        # A pass is also lost if this worker has not made its loader.
         known = states.keys() & journals.keys()
-        passes = ((v.path, saved["passes"][v.path][0]) for v in found if v.path in saved["passes"])
-        return failed + [path for path, key in passes if key not in known]
+        for variable in found:
+            if variable.path in saved["passes"]:
+                key, _ = saved["passes"][variable.path]
+                if key not in known:
+                    failed.append(variable.path)
+        return failed
 
 
-def _counts_batches(source: Any) -> bool:
+def _counts_batches(source: object) -> bool:
     """Whether a generator has a count that is in no variable, and so can only be repeated."""
     names = set(source.gi_code.co_names) if inspect.isgenerator(source) else set()
     return "islice" in names or {"zip", "range"} <= names
 
 
 def _repeat_iterators(found: list[Variable], saved: StateDict) -> list[str]:
-    """Returns those that end with another value. One that calls another advances that too."""
+    """Repeats the saved calls. Returns the paths of the iterators that end with another value."""
     taped = {v.path: v.value for v in found if v.path in saved and type(v.value) is _FoundIterator}
+    depths = {}
+    tapes = {}
+    stamps = {}
     for path, iterator in taped.items():
-        iterator.tape.follow(saved[path][1])
-    for path in sorted(taped, key=lambda path: saved[path][0]):
-        taped[path].advance(saved[path][1]["calls"])
-    return [path for path, each in taped.items() if each.last_stamp() != saved[path][2]]
+        depths[path], tapes[path], stamps[path] = saved[path]
+        iterator.tape.follow(tapes[path])
+    # Outer iterators go first, since they also advance those that they call.
+    for path in sorted(taped, key=lambda path: depths[path]):
+        taped[path].advance(tapes[path]["calls"])
+    return [path for path, each in taped.items() if each.last_stamp() != stamps[path]]
 
 
 def _journals() -> list[LoaderJournal]:
@@ -235,7 +284,9 @@ def skipping(iterable: Iterable[Any], first: int) -> Iterator[tuple[int, Any]]:
     """Enumerates from index `first` on. A loader that can seek does not read what is skipped."""
     iterator = source = iter(iterable)
     if type(iterator) is enumerate:
+        # Only its pickled form shows what an `enumerate` wraps.
         source = iterator.__reduce__()[1][0]  # type: ignore[assignment]
+    # The recorded calls are `iter`, the skipped batches, and the batch at `first`.
     if type(source) is LoaderPass and source.tape.recorded_calls == first + 2:
         source.skip_unread()
     yield from itertools.islice(enumerate(_values_of(iterator)), first, None)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import weakref
 from typing import Any, Callable
 
+from teson.launch import StateDict
+from teson.launch.compat import Original
 from teson.launch.runtime import randomness
 
 from .persistent_workers import WorkerProbe
@@ -14,24 +16,27 @@ from .streams import is_stream, note_pass
 class PassStarter:
     """Knows how the loaders of torch and of torchdata begin a pass."""
 
-    def __init__(self, loader: Callable[[], Any], iterate: Callable[[Any], Any]) -> None:
+    def __init__(self, loader: Callable[[], Any], iterate: Original) -> None:
         """`loader` is a weak reference, and `iterate` the loader's original `__iter__`."""
         self._loader = loader
         self._iterate = iterate
-        self.is_kept = self._has_cursor = False
+        self.is_kept = False  # whether the script has passed the loader to `job.keep`
+        self._has_cursor = False  # whether the next pass begins at a cursor
         self.worker_states: list[bytes] | None = None  # at the start of the latest pass
         self.first_random: randomness.State | None = None  # from which the workers got seeds
         self._probes = weakref.WeakKeyDictionary[object, WorkerProbe]()  # by the loader's iterator
 
     def stateful_source(self) -> Any:
-        """Returns the loader or its data set, if its `state_dict` tells how far a pass has got.
-        It lacks the random state of loader workers, so with those the script must vouch for it."""
+        """Returns the loader or data set whose `state_dict` tells how far a pass has got, or None.
+
+        Such a state lacks the random state of loader workers. With those, it is trusted only if the
+        script keeps the loader."""
         loader = self._loader()
         if hasattr(loader, "load_state_dict"):
             return loader if self.is_kept or not loader.num_workers else None
         return loader.dataset if is_stream(loader.dataset) and not loader.num_workers else None
 
-    def load_cursor(self, cursor: Any) -> None:
+    def load_cursor(self, cursor: StateDict) -> None:
         """Makes the next pass, and no later one, begin at a `state_dict` of `stateful_source`."""
         self.stateful_source().load_state_dict(cursor)
         self._has_cursor = bool(cursor)
@@ -63,6 +68,8 @@ class PassStarter:
             iterator = self._iterate(loader)
             self.worker_states = probe.collect() if probe else None
             return iterator
+
+        # This pass starts the persistent workers, which take the probe with them.
         self.first_random = randomness.get_state()
         self.worker_states = None
         initialize = loader.worker_init_fn
@@ -70,7 +77,8 @@ class PassStarter:
         loader.worker_init_fn = probe
         loaded = vars(loader).get("next_iter_state") or {}
         try:
-            self._probes[iterator := self._iterate(loader)] = probe
+            iterator = self._iterate(loader)
+            self._probes[iterator] = probe
             if loaded.get("_iterator_finished"):  # torchdata has begun the workers' second pass.
                 probe.collect()
             return iterator
@@ -85,7 +93,9 @@ class PassStarter:
             self.start_as_at_first(states)
 
     def start_as_at_first(self, states: list[bytes] | None = None) -> Any:
-        """Starts a pass whose `iter` drew no seeds. Persistent workers get their first ones."""
+        """Starts a pass without drawing from the global random number generators.
+
+        Persistent workers get the seeds that they had in the loader's first pass."""
         with randomness.seeded():
             randomness.set_state(self.first_random or randomness.get_state())
             return self.start(states)

@@ -1,10 +1,12 @@
-"""A stream of `datasets` begins every pass at the last state that it has loaded. A restart that
-seeks in one must undo that, or all later epochs would lose their first rows."""
+"""Keeps a seek in a `datasets.IterableDataset` from affecting its later epochs.
+
+Such a stream begins every pass at the last state that it has loaded. A restart that seeks in one
+must undo that, or all later epochs would lose their first rows.
+"""
 
 from __future__ import annotations
 
 import weakref
-from typing import Any
 
 from teson.launch.state.variables import Variable, walk
 
@@ -12,14 +14,16 @@ _VARIABLES_MAX = 400
 _sought = weakref.WeakSet[object]()
 
 
-def is_stream(dataset: Any) -> bool:
+def is_stream(dataset: object) -> bool:
     """Whether it is a `datasets.IterableDataset`."""
     return type(dataset).__module__ == "datasets.iterable_dataset"
 
 
-def note_pass(dataset: Any, has_cursor: bool) -> None:
+def note_pass(dataset: object, has_cursor: bool) -> None:
     """Prepares the streams in `dataset` for a pass, which a restart may begin at a cursor."""
-    found = walk([Variable("", dataset)], _VARIABLES_MAX) if has_cursor or _sought else ()
+    if not has_cursor and not _sought:
+        return
+    found = walk([Variable("", dataset)], _VARIABLES_MAX)
     for stream in filter(is_stream, (each.value for each in found)):
         if has_cursor:
             _sought.add(stream)

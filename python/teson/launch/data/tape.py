@@ -16,20 +16,27 @@ T = TypeVar("T")
 _FIRST_ENTRIES = 8
 _ENTRIES_MAX = 64
 
+_RandomStates = dict[int, object]  # of some global generators, by their index in randomness.State
+_Entry = tuple[_RandomStates, StateDict]  # the random and shared state with which a call began
+
 
 class Stateful(Protocol):
+    """State that an iterator shares with other code, such as a sampler's generator."""
+
     def state(self) -> StateDict: ...
     def load(self, state: StateDict) -> None: ...
 
 
-def _set_generators(states: dict[int, Any]) -> None:
+def _set_generators(states: _RandomStates) -> None:
     present = enumerate(randomness.get_state())
     randomness.set_state(tuple(states.get(index, each) for index, each in present))
 
 
 class Tape:
-    """A call depends on the global random number generators, and on the `shared` state. Where
-    other code has changed them since the previous call, the tape has what the call has found.
+    """Counts an iterator's calls, and records the state that is needed to repeat them.
+
+    A call depends on the global random number generators, and on the `shared` state. If other code
+    has changed them since the previous call, the tape gets an entry with the state before the call.
 
     If that happens all the time, only the first and the latest entries stay. They are enough for a
     shuffle and for augmentations; the values that a restart ends with are checked in any case."""
@@ -39,32 +46,36 @@ class Tape:
         self.recorded_calls = 0  # that this worker repeats from another's tape
         self.is_repeatable = True
         self._shared = shared
-        self._entries: dict[int, tuple[dict[int, Any], StateDict]] = {}
-        self._left: dict[int, Any] = {}  # the generators that the previous call has drawn from
+        self._entries: dict[int, _Entry] = {}  # by the number of the call
+        # The previous call has left this state, in the generators that it drew from.
+        self._left: _RandomStates = {}
         self._left_shared: StateDict = {}
-        self._latest: dict[int, Any] = {}  # entries for the last call, needed or not
+        self._latest: dict[int, _Entry] = {}  # the entry for the last call, needed or not
         self._has_skimmed = False
 
     def call(self, function: Callable[[], T]) -> T:
-        """Makes the next call."""
+        """Returns `function()` as the next call, which is recorded or else repeated."""
+        # Another thread's calls have no fixed order among the main thread's random draws.
         self.is_repeatable &= threading.current_thread() is threading.main_thread()
         if not self.is_repeatable:
             return function()
         self.calls += 1
         self._end_skimming()
-        outer = randomness.get_state()
+        before = outer = randomness.get_state()
         is_repeated = self.calls <= self.recorded_calls
         if is_repeated:
             _set_generators(self._left)
             self.prepare(self.calls)
-        before = randomness.get_state() if is_repeated else outer
+            before = randomness.get_state()
         shared = self._shared.state()
+
         try:
             return function()
         finally:
             after = randomness.get_state()
             drawn = {i: old for i, old in enumerate(before) if not are_equal(old, after[i])}
             if is_repeated:
+                # Generators that the call has not used must not keep the tape's state.
                 _set_generators({i: each for i, each in enumerate(outer) if i not in drawn})
             else:
                 self._record(drawn, shared)
@@ -72,7 +83,9 @@ class Tape:
             self._left_shared = self._shared.state()
 
     def skim(self, function: Callable[[], T]) -> T:
-        """Makes a call that follows the previous one closely, at a fraction of the cost."""
+        """Works like `call` at a fraction of the cost, for calls that follow each other closely.
+
+        Only the state before the first call of such a series is recorded."""
         self.calls += 1
         if self.calls <= self.recorded_calls:
             self.prepare(self.calls)
@@ -83,19 +96,21 @@ class Tape:
 
     def pause(self) -> None:
         """Says that other code will run before the next repeated call."""
-        self._left = self._everything()[0]
+        self._left, _ = self._everything()
 
-    def _everything(self) -> tuple[dict[int, Any], StateDict]:
+    def _everything(self) -> _Entry:
         return dict(enumerate(randomness.get_state())), self._shared.state()
 
     def _end_skimming(self) -> None:
+        """Keeps the entry for a series of skimmed calls, if any state has changed since."""
         if self._has_skimmed:
             self._has_skimmed = False
             self._left = {}
             now = self._everything()
             self._entries |= {n: old for n, old in self._latest.items() if not are_equal(old, now)}
 
-    def _record(self, drawn: dict[int, Any], shared: StateDict) -> None:
+    def _record(self, drawn: _RandomStates, shared: StateDict) -> None:
+        """Adds an entry, unless this call began with the state that the previous one has left."""
         self._latest = {self.calls: (drawn, shared)}
         left = {index: self._left.get(index) for index in drawn}, self._left_shared
         if not are_equal((drawn, shared), left):
@@ -104,7 +119,7 @@ class Tape:
             del self._entries[sorted(self._entries)[_FIRST_ENTRIES]]
 
     def prepare(self, call: int) -> None:
-        """Restores what the call of that number, counted from 1, has found."""
+        """Restores the state with which a call began, if it has an entry. Calls count from 1."""
         if call in self._entries:
             drawn, shared = self._entries[call]
             _set_generators(drawn)
@@ -121,13 +136,13 @@ class Tape:
 
 
 class TapedIterator:
-    """Takes the place of an iterator of the script's, and passes for it."""
+    """A transparent proxy for one of the script's iterators, which puts its calls on a tape."""
 
     def __init__(self, source: Iterator[Any], tape: Tape) -> None:
         self.source = source
         self.tape = tape
 
-    def fetch(self) -> Any:
+    def fetch(self) -> object:
         """Returns the source's next value."""
         return next(self.source)
 
@@ -142,7 +157,7 @@ class TapedIterator:
     def __iter__(self) -> Iterator[Any]:
         return self
 
-    def __next__(self) -> Any:
+    def __next__(self) -> object:
         return self.tape.call(self.fetch)
 
     def __getattr__(self, name: str) -> Any:

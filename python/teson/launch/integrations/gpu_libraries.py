@@ -2,56 +2,69 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import sys
+from types import ModuleType
 from typing import Any, Callable
 
 from teson.common.imports import AfterImport
-from teson.launch.compat import BITSANDBYTES, TRITON
+from teson.launch.compat import BITSANDBYTES, TRITON, Original
 from teson.launch.runtime import process
 
 
 def adapt_gpu_libraries() -> None:
-    """Adapts them as the script imports them."""
+    """Adapts bitsandbytes, Triton and transformers' attention as the script imports them."""
     hooks: dict[str, Callable[[Any], None]] = {"bitsandbytes.optim.optimizer": _adapt_optimizers}
     if process.is_deterministic():
         os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # It ignores torch's switch.
         hooks["triton.runtime.autotuner"] = _adapt_autotuner
-        hooks["transformers.modeling_utils"] = lambda module: importlib.import_module(
-            f"{__package__}.transformers.attention"
-        ).register(module.ALL_ATTENTION_FUNCTIONS)
+        hooks["transformers.modeling_utils"] = _adapt_attention
     if process.current and process.current.settings["cluster.shards"] > 1:
         hooks["triton.runtime.jit"] = _adapt_launches
     AfterImport(hooks)
 
 
-def _adapt_launches(_: Any) -> None:
-    """A kernel gets gathered weights, since `data_ptr()` would hold them for the whole step."""
+def _adapt_attention(modeling_utils: ModuleType) -> None:
+    from .transformers import attention
+
+    attention.register(modeling_utils.ALL_ATTENTION_FUNCTIONS)
+
+
+def _adapt_launches(_: ModuleType) -> None:
+    """Passes gathered weights to Triton's kernels.
+
+    Otherwise their `data_ptr()` would keep the weights gathered for the whole step."""
 
     @TRITON.wrap("triton.runtime.jit:KernelInterface.__getitem__")
-    def with_grid(original: Any, kernel: Any, grid: Any) -> Callable[..., Any]:
+    def with_grid(original: Original, kernel: object, grid: object) -> Callable[..., Any]:
         from teson.launch.tensor.sharded_tensor import full_tensor
 
-        return lambda *arguments, **keywords: original(kernel, grid)(
-            *map(full_tensor, arguments), **{k: full_tensor(v) for k, v in keywords.items()}
-        )
+        def launch(*arguments: Any, **keywords: Any) -> object:
+            run = original(kernel, grid)
+            return run(
+                *map(full_tensor, arguments),
+                **{name: full_tensor(value) for name, value in keywords.items()},
+            )
+
+        return launch
 
 
-def _adapt_autotuner(_: Any) -> None:
-    """Workers that time their kernels choose differently, and would look like faulty hardware. With
-    equal times, all take the first configuration that runs."""
+def _adapt_autotuner(_: ModuleType) -> None:
+    """Makes Triton's autotuner take the first configuration that runs.
 
-    def run_untimed(_: Any, kernel: Callable[[], object], **__: Any) -> list[float]:
+    Workers that time their kernels choose differently, and would look like faulty hardware."""
+
+    def run_untimed(_: object, kernel: Callable[[], object], **__: object) -> list[float]:
         kernel()
-        return [0.0] * 3
+        return [0.0] * 3  # the median time and two quantiles
 
     tuner = "triton.runtime.autotuner:Autotuner"
     TRITON.replace(f"{tuner}.do_bench", run_untimed)
     TRITON.replace(f"{tuner}.check_disk_cache", lambda _, key, configurations, tune: tune())
 
 
-def _adapt_optimizers(_: Any) -> None:
+def _adapt_optimizers(_: ModuleType) -> None:
+    """Turns off paging in bitsandbytes' optimizers, and their copying of loaded state."""
     from teson.launch.state.values import map_leaves
 
     module = "bitsandbytes.optim.optimizer"
@@ -59,7 +72,9 @@ def _adapt_optimizers(_: Any) -> None:
     BITSANDBYTES.replace(f"{module}:deepcopy", lambda state: map_leaves(lambda leaf: leaf, state))
 
     @BITSANDBYTES.wrap(f"{module}:Optimizer8bit.__init__")
-    def initialize(original: Any, optimizer: Any, /, *arguments: Any, **keywords: Any) -> None:
+    def initialize(
+        original: Original, optimizer: Any, /, *arguments: object, **keywords: object
+    ) -> None:
         original(optimizer, *arguments, **keywords)
         if optimizer.is_paged:
             optimizer.is_paged = False

@@ -15,7 +15,8 @@ _SAVING = "transformers.pretrained.save_on_leader"
 def adapt_libraries(seed: int, is_sharded: bool) -> None:
     """Installs all integrations. A script that sets no seed gets `seed` on all workers."""
 
-    def adapter(name: str, *arguments: Any) -> Callable[[Any], None]:
+    def adapter(name: str, *arguments: object) -> Callable[[Any], None]:
+        """Returns a hook that imports and calls `name`, a "module.function" of this package."""
         module, _, function = f"{__package__}.{name}".rpartition(".")
         return lambda _: getattr(importlib.import_module(module), function)(*arguments)
 
@@ -44,6 +45,8 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         ),
     }
     AfterImport(hooks)
+
+    # These have a table of their own, since some modules are in both.
     guards = {
         owner.partition(":")[0]: adapter("ranks.adapt", library, owner)
         for library in RANKS

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import mmap
-from typing import Any
 
-from teson.launch.compat import NUMPY
+from teson.launch.compat import NUMPY, Original
 from teson.launch.runtime import mappings, private_copies
 from teson.launch.runtime.repeats import is_spared
 
@@ -14,7 +13,7 @@ def adapt() -> None:
     """Keeps repeated code from changing a file through a mapping."""
 
     @NUMPY.wrap("numpy:memmap.__new__")
-    def map_file(original: Any, *arguments: Any, **keywords: Any) -> Any:
+    def map_file(original: Original, *arguments: object, **keywords: object) -> object:
         array = original(*arguments, **keywords)
         if "+" in array.mode and is_spared(array.filename):
             mappings.detached[id(array)] = array

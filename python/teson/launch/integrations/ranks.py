@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any
 
 from teson.launch import Unsupported
-from teson.launch.compat import COLLECTIVES, DISTRIBUTED, Dependency
+from teson.launch.compat import COLLECTIVES, DISTRIBUTED, Dependency, Original
 from teson.launch.main_process import turns
 from teson.launch.main_process.guards import IsMain, Rank, RankText, plain
 from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
 
+# A function that uses no other names than these does nothing but look up the rank.
 _RANK_HELPER = set(
     "torch dist distributed is_available is_initialized get_rank os environ get getenv int "
     "__import__ modules read".split()
@@ -20,16 +21,18 @@ _RANK_HELPER = set(
 
 
 class _Guard:
-    """Replaces a property, method or field. The library itself still sees the plain value."""
+    """A descriptor that replaces a library's member, such as `is_main_process`.
 
-    def __init__(self, name: str, original: Any) -> None:
+    The script reads an IsMain or a Rank from it. The library itself still sees the plain value."""
+
+    def __init__(self, name: str, original: object) -> None:
         self._name = name
         self._original = original
 
-    def __set__(self, owner: Any, value: Any) -> None:
+    def __set__(self, owner: object, value: object) -> None:
         vars(owner)[self._name] = value.real if isinstance(value, Rank) else value
 
-    def __get__(self, owner: Any, cls: type | None = None) -> Any:
+    def __get__(self, owner: object, cls: type | None = None) -> object:
         if owner is None:
             return self._original
         value = vars(owner).get(self._name, self._original)
@@ -47,12 +50,12 @@ class _Guard:
 
 def adapt(library: Dependency, owner: str) -> None:
     """Patches the members that compat.RANKS lists for a class."""
-    for name in library.names[owner].replace("=", "").split():
+    for name in library.members(owner):
         path = f"{owner}.{name}"
         if name.endswith("_first"):
-            library.replace(
-                path, _going_first(per_host=name.startswith("local") or "args" in owner)
-            )
+            # TrainingArguments.main_process_first has local=True by default.
+            per_host = name.startswith("local") or "args" in owner
+            library.replace(path, _going_first(per_host))
         elif name == "wait_for_everyone":
             library.replace(path, lambda _: None if is_adapted(caller()) else turns.barrier())
         elif name.startswith("on_"):
@@ -61,15 +64,18 @@ def adapt(library: Dependency, owner: str) -> None:
             library.replace(path, _Guard(name.removeprefix("self."), library.original(path)))
 
 
-def _going_first(per_host: bool) -> Any:
+def _going_first(per_host: bool) -> object:
+    """Returns a replacement for the method `main_process_first`."""
     return lambda _, local=per_host, desc="": turns.going_first(local)
 
 
-def _on_main(decorate: Any, state: Any, function: Any = None) -> Any:
+def _on_main(decorate: Original, state: object, function: Any = None) -> object:
+    """Replaces accelerate's decorator `on_main_process`."""
     return lambda *arguments, **keywords: turns.on_main(function, *arguments, **keywords)
 
 
 def adapt_yaml() -> None:
+    """Lets PyYAML write our ranks and flags as the plain values that they stand for."""
     module = sys.modules["yaml.representer"]
     for representer in (module.SafeRepresenter, module.Representer):
         for cls in (IsMain, Rank, RankText):
@@ -79,7 +85,9 @@ def adapt_yaml() -> None:
 def adapt_distributed() -> None:
     """Stands in for the process group that a Trainer starts under torchrun."""
 
-    def stand_in(name: str, original: Any, /, *arguments: Any, **keywords: Any) -> Any:
+    def stand_in(
+        name: str, original: Original, /, *arguments: object, **keywords: object
+    ) -> object:
         frame = caller()
         if is_adapted(frame):
             return original(*arguments, **keywords)
@@ -88,13 +96,17 @@ def adapt_distributed() -> None:
                 f"{location(frame)} calls torch.distributed.{name}(), but under `teson launch` "
                 "each worker computes as a single process does; leave that call out"
             )
-        if name == "is_initialized":  # only as the first half of asking for the rank
+        if name == "is_initialized":
+            # It is true only where the script goes on to ask for its rank. Elsewhere, the script
+            # should take its path for a single process.
             used = frame.f_code.co_names
             names = {each for each in used if not inspect.ismodule(frame.f_globals.get(each))}
-            return "get_rank" in (names if names <= _RANK_HELPER else source_line(frame))
+            if names <= _RANK_HELPER:
+                return "get_rank" in names
+            return "get_rank" in source_line(frame)
         if name == "barrier":
             turns.barrier()
         return {"get_rank": Rank(0), "get_world_size": 1}.get(name)
 
-    for name in DISTRIBUTED.names["torch.distributed"].replace("=", "").split():
+    for name in DISTRIBUTED.members("torch.distributed"):
         DISTRIBUTED.wrap(f"torch.distributed:{name}")(partial(stand_in, name))

@@ -12,23 +12,29 @@ import math
 import os
 import random
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy
 import torch
 
 from teson.common.imports import AfterImport
 from teson.launch import current
-from teson.launch.compat import TRAINER
+from teson.launch.compat import TRAINER, Original
 
 from .transformers import batch, check, data, trackers
+
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+    from transformers import Trainer
 
 # The sums have another order, and plain Python rounds those of 16-bit weights to 16 bits.
 _TOLERANCE = 0.02
 
 
 def prepare(folder: Path) -> Any:
-    """`folder` is that of a check's run on one worker. Returns the script's command."""
+    """Sets this process up to compare itself with a run, and returns the script's command.
+
+    `folder` holds the check's run on one worker."""
     settings = json.loads((folder / "settings.json").read_text())
     records = list(map(json.loads, (folder / "metrics.jsonl").open()))
     verdict = os.dup(1)
@@ -62,23 +68,29 @@ def prepare(folder: Path) -> Any:
 
 
 def _observe_trainers(settings: dict[str, Any]) -> None:
+    """Gives each Trainer a worker's batches and seeds, and has it report its gradient norms."""
     runner = current.runner()
     TRAINER.replace("transformers.trainer:Trainer.init_hf_repo", lambda *_, **__: None)
 
     @TRAINER.wrap("transformers.trainer:Trainer.__init__")
-    def initialize(original: Any, trainer: Any, *arguments: Any, **keywords: Any) -> None:
+    def initialize(
+        original: Original, trainer: Any, *arguments: object, **keywords: object
+    ) -> None:
         original(trainer, *arguments, **keywords)
         callbacks = trainer.callback_handler.callbacks
         callbacks[:] = itertools.filterfalse(trackers.is_tracker, callbacks)
         check.prepare_check(trainer, f"{settings['run_dir']}-python")
+
+        # The global batch must be that of the checked run.
         batch.scale_batch(trainer.args, settings["script.lanes"])
         workers = int(os.environ["TESON_CHECK"])
         if trainer.args.gradient_accumulation_steps < workers:
             batch.scale_batch(trainer.args, workers)
+
         compute = trainer.training_step
         microbatch = 0
 
-        def training_step(model: torch.nn.Module, *others: Any) -> Any:
+        def training_step(model: torch.nn.Module, *others: object) -> object:
             nonlocal microbatch
             with runner.locally(microbatch):
                 loss = compute(model, *others)
@@ -86,6 +98,7 @@ def _observe_trainers(settings: dict[str, Any]) -> None:
             if trainer.accelerator.sync_gradients:
                 microbatch = 0
                 runner.workers.step += 1
+                # With an infinite limit, this only measures the norm.
                 norm = torch.nn.utils.clip_grad_norm_(model.parameters(), math.inf)
                 runner.workers.on_gradient_norm(float(norm))
             return loss
@@ -93,6 +106,8 @@ def _observe_trainers(settings: dict[str, Any]) -> None:
         trainer.training_step = training_step
 
     @TRAINER.wrap("transformers.trainer:Trainer._run_epoch")
-    def run_epoch(original: Any, trainer: Any, train_dataloader: Any, **keywords: Any) -> None:
+    def run_epoch(
+        original: Original, trainer: Trainer, train_dataloader: DataLoader[object], **keywords: Any
+    ) -> None:
         loader = data.seed_batches(train_dataloader, keywords["epoch"], is_joining=False)
         original(trainer, train_dataloader=loader, **keywords)

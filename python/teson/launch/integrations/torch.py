@@ -1,26 +1,31 @@
 """What `teson launch` changes in torch.
 
-This runs as torch's import ends, which any of our modules may have begun. So it imports them late.
+This runs at the end of `import torch`. Any of our modules may have begun that import, and is then
+only half initialized, so those that need torch are imported within the functions.
 """
 
 from __future__ import annotations
 
 import functools
 import os
+from collections.abc import Iterable
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
-from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency
+from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency, Original
 from teson.launch.main_process.guards import plain
 from teson.launch.runtime import private_copies, process
 from teson.launch.runtime.read_only import write_natively
 
 from .ranks import adapt_distributed
+
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
 
 
 def adapt(seed: int, is_sharded: bool) -> None:
@@ -49,12 +54,13 @@ def adapt(seed: int, is_sharded: bool) -> None:
         _adapt_to_shards()
 
 
-def _save(original: Any, obj: Any, f: Any, *others: Any, **keywords: Any) -> None:
+def _save(original: Original, obj: object, f: Any, *others: object, **keywords: object) -> None:
+    """Wraps `torch.save`, whose names for the parameters a script may use as keywords."""
     write_natively(f, lambda file: original(plain(obj), file, *others, **keywords))
 
 
-def _load(original: Any, f: Any, *others: Any, **keywords: Any) -> Any:
-    """With `mmap`, it bypasses Python's `open`."""
+def _load(original: Original, f: object, *others: object, **keywords: object) -> object:
+    """Lets `torch.load` find a private copy. With `mmap`, it bypasses Python's `open`."""
     return original(private_copies.find(f) or f, *others, **keywords)
 
 
@@ -63,13 +69,16 @@ def journal_loaders(library: Dependency, path: str) -> None:
     iterate = library.original(f"{path}.__iter__")
 
     def is_shared() -> bool:
+        """Whether all workers run the calling code."""
         from teson.launch import current
 
         is_main = process.is_main_thread()
         return is_main and not (current.has_runner() and current.runner().is_local)
 
     @library.wrap(f"{path}.__init__")
-    def initialize(original: Any, loader: Any, /, *arguments: Any, **keywords: Any) -> None:
+    def initialize(
+        original: Original, loader: DataLoader[object], /, *arguments: object, **keywords: object
+    ) -> None:
         from teson.launch import current
         from teson.launch.data.loaders import LoaderJournal
 
@@ -79,13 +88,15 @@ def journal_loaders(library: Dependency, path: str) -> None:
             LoaderJournal(loader, iterate, place)
 
     @library.wrap(f"{path}.__iter__")
-    def begin_pass(original: Any, loader: Any) -> Any:
+    def begin_pass(original: Original, loader: DataLoader[object]) -> object:
         from teson.launch import current
         from teson.launch.data.loaders import journal_of
 
         journal = journal_of(loader)
-        if journal is None or not is_shared():
-            return journal.starter.start() if journal else original(loader)
+        if journal is None:
+            return original(loader)
+        if not is_shared():
+            return journal.starter.start()
         if not current.has_runner():
             return journal.begin_pass((0,), None)
         return current.runner().script.surroundings.sources.begin_pass(journal)
@@ -93,15 +104,20 @@ def journal_loaders(library: Dependency, path: str) -> None:
 
 @functools.cache
 def clip_by_expert() -> None:
-    """Makes gradient clipping take the norm of fused experts one expert at a time. That of the
-    whole tensor would have to gather it, or else depend on how it is sliced."""
+    """Makes gradient clipping take the norm of fused experts one expert at a time.
+
+    The norm of the whole tensor would have to gather it, or else depend on how it is sliced."""
     for path in ("torch.nn.utils.clip_grad:_get_total_norm", "torch.nn.utils:get_total_norm"):
         TORCH.wrap(path)(_total_norm)
 
 
 def _total_norm(
-    total_norm: Any, tensors: Any, norm_type: float = 2.0, *others: Any, **keywords: Any
-) -> Any:
+    total_norm: Original,
+    tensors: Iterable[torch.Tensor],
+    norm_type: float = 2.0,
+    *others: object,
+    **keywords: object,
+) -> object:
     from teson.launch.step.expert_routing import expert_weights, norms_by_expert
 
     if gradients := {weight.grad for weight in expert_weights()}:
@@ -111,14 +127,15 @@ def _total_norm(
     return total_norm(tensors, norm_type, *others, **keywords)
 
 
-def _refuse_process_group(*_: Any, **__: Any) -> None:
+def _refuse_process_group(*_: object, **__: object) -> None:
     raise Unsupported(
         "the script calls torch.distributed.init_process_group(), but `teson launch` takes a "
         "script for one process; leave that out, and DDP with it"
     )
 
 
-def _check_optimizer(optimizer: Any, *_: Any) -> None:
+def _check_optimizer(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    """Runs after each optimizer step. Raises Unsupported if the script has not used the job."""
     from teson.launch import current
 
     if not current.has_runner() or current.runner().is_unused:
@@ -130,13 +147,14 @@ def _check_optimizer(optimizer: Any, *_: Any) -> None:
 
 
 def _adapt_to_shards() -> None:
+    """Shards parameters as modules register them, so that no worker holds the whole model."""
     TORCH_SHARDED.check()
     from torch.optim.optimizer import _foreach_supported_types as of_optimizers
     from torch.utils._foreach_utils import _foreach_supported_types as of_clipping
 
     from teson.launch.tensor.sharded_tensor import ShardedTensor
 
-    def registered(_module: Any, _name: str, parameter: Any) -> None:
+    def registered(_module: torch.nn.Module, _name: str, parameter: torch.nn.Parameter) -> None:
         from teson.launch import current
 
         if process.is_main_thread():

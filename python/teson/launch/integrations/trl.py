@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from typing import Any
+import math
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -11,6 +12,9 @@ from teson.launch import Unsupported, compat, current
 from teson.launch.step.rounds import RoundKind
 
 from . import MixinBase, vllm
+
+if TYPE_CHECKING:
+    from transformers import Trainer
 
 _BY_ROW = ("input_ids", "attention_mask", "sampling_mask")
 
@@ -32,7 +36,7 @@ def mixins_for(cls: type) -> list[type]:
     return [BufferedMixin, MetricsMixin] if is_buffered else [MetricsMixin]
 
 
-def prepare_vllm(trainer: Any) -> None:
+def prepare_vllm(trainer: Trainer) -> None:
     """Raises Refusal if the trainer uses vLLM other than as a server for rollouts."""
     if not getattr(trainer.args, "use_vllm", False):
         return
@@ -47,7 +51,7 @@ def prepare_vllm(trainer: Any) -> None:
 class MetricsMixin(MixinBase):  # type: ignore[misc]
     """Keeps TRL's running counts right, and lets only the leader write completions."""
 
-    def _teson_divide(self, *arguments: Any) -> Any:
+    def _teson_divide(self, *arguments: object) -> Any:
         values = super()._teson_divide(*arguments)
         # TRL has logged its running count of tokens as each item saw it.
         if tokens := getattr(self, "_total_train_tokens", 0):
@@ -56,7 +60,7 @@ class MetricsMixin(MixinBase):  # type: ignore[misc]
                     metrics["num_tokens"] = [tokens]
         return values
 
-    def log(self, *arguments: Any, **keywords: Any) -> None:
+    def log(self, *arguments: object, **keywords: object) -> None:
         if writes := getattr(self, "log_completions", False):
             self.log_completions = current.runner().workers.leads
         super().log(*arguments, **keywords)
@@ -65,8 +69,10 @@ class MetricsMixin(MixinBase):  # type: ignore[misc]
 
 
 class BufferedMixin(MixinBase):  # type: ignore[misc]
-    """On-policy trainers generate within a step's first microbatch, and count their way through
-    that buffer. Here it is filled before the step."""
+    """Fills an on-policy trainer's buffer of rollouts before the step.
+
+    Such trainers generate within a step's first microbatch, and index the buffer with a counter.
+    Here a worker computes only some microbatches, so each needs its inputs and counter ahead."""
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         name = "_buffer_step" if hasattr(self, "_buffer_step") else "_step"
@@ -75,14 +81,17 @@ class BufferedMixin(MixinBase):  # type: ignore[misc]
         self._teson.counters = []
         for batch in batches:
             prepared.append(super()._prepare_inputs(batch))
-            self._teson.counters.append({name: (after := getattr(self, name))})
-            setattr(self, name, after + counts_later)
+            counter = getattr(self, name)
+            self._teson.counters.append({name: counter})
+            setattr(self, name, counter + counts_later)
         return prepared
 
     def _teson_scratch(self, number: int) -> Any:
+        """Returns the trainer's attributes as microbatch `number` is to see them."""
         return self._teson.counters[number]
 
-    def _prepare_inputs(self, inputs: Any) -> Any:
+    def _prepare_inputs(self, inputs: object) -> object:
+        # Training batches have been through `_teson_prepare_step`.
         return inputs if self.model.training else super()._prepare_inputs(inputs)
 
 
@@ -94,7 +103,12 @@ class RolloutMixin(BufferedMixin):
         return getattr(self.args, "use_vllm", False)
 
     def _generate_single_turn(
-        self, prompts: Any, images: Any, fields: Any, *others: Any, **keywords: Any
+        self,
+        prompts: list[object],
+        images: object,
+        fields: object,
+        *others: object,
+        **keywords: object,
     ) -> Any:
         generate = super()._generate_single_turn
 
@@ -104,10 +118,12 @@ class RolloutMixin(BufferedMixin):
 
         if self._teson_has_server:
             return self._teson_divide(RoundKind.once, ask_server, [prompts])[0]
+
         # As many parts as a step has microbatches. Images come as tensors for the whole batch.
         count = 1 if images or fields else self.args.gradient_accumulation_steps
         per_prompt = getattr(self, "num_generations", 1)
-        size = -(-len(prompts) // (count * per_prompt)) * per_prompt
+        # The size is rounded up, so that all generations for a prompt are in one part.
+        size = math.ceil(len(prompts) / (count * per_prompt)) * per_prompt
         groups = [prompts[first : first + size] for first in range(0, len(prompts), size)]
 
         def generate_part(index: int) -> Any:
@@ -118,24 +134,28 @@ class RolloutMixin(BufferedMixin):
         parts = self._teson_divide(RoundKind.map, generate_part, groups)
         if not isinstance(parts[0], tuple):
             return [completion for part in parts for completion in part]
+        # The result has several columns, such as tokens and log-probabilities, or None for one.
         return tuple(None if each[0] is None else sum(each, []) for each in zip(*parts))
 
-    def prediction_step(self, *arguments: Any, **keywords: Any) -> Any:
-        """Batches are not divided, since the server takes requests only from the leader."""
+    def prediction_step(self, *arguments: object, **keywords: object) -> Any:
+        """Evaluates undivided batches if there is a server, which only the leader may ask."""
         if self._teson_has_server:
             self._teson.windows = None
         return super().prediction_step(*arguments, **keywords)
 
-    def _get_per_token_logps_and_entropies(self, *arguments: Any, **keywords: Any) -> Any:
+    def _get_per_token_logps_and_entropies(self, *arguments: object, **keywords: object) -> Any:
         """Divides the forward passes that score a server's rollouts, if they have only text."""
         score = super()._get_per_token_logps_and_entropies
         if not self._teson_has_server or current.runner().is_local:
             return score(*arguments, **keywords)
+
+        # Any further argument might need splitting in a way that is not known here.
         given = inspect.signature(score).bind(*arguments, **keywords).arguments
         rest = {name: value for name, value in given.items() if value is not None}
         rows = {name: rest.pop(name) for name in _BY_ROW if name in rest}
         if rest.keys() != {"model", "logits_to_keep", "batch_size"}:
             return score(*arguments, **keywords)
+
         size = rest["batch_size"]
         parts = [
             {name: value[first : first + size] for name, value in rows.items()}
@@ -144,8 +164,8 @@ class RolloutMixin(BufferedMixin):
         found = self._teson_divide(RoundKind.map, lambda n: score(**rest, **parts[n]), parts)
         return torch.cat([each[0] for each in found]), *found[0][1:]
 
-    def _calculate_rewards(self, *arguments: Any, **keywords: Any) -> Any:
-        """A judge need not answer twice alike."""
+    def _calculate_rewards(self, *arguments: object, **keywords: object) -> Any:
+        """Computes the rewards once for all workers, since a judge may not be deterministic."""
         calculate = super()._calculate_rewards
         return self._teson_divide(
             RoundKind.once, lambda _: calculate(*arguments, **keywords), [None]

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from teson.launch import Unsupported, current
-from teson.launch.compat import VLLM
+from teson.launch.compat import VLLM, Original
 from teson.launch.runtime import process
 from teson.launch.tensor.sharded_tensor import full_tensor
 
@@ -39,8 +39,9 @@ def adapt() -> None:
 
 @contextmanager
 def rollout(trainer: Any) -> Iterator[None]:
-    """Surrounds the leader's generation. A new leader first sends its weights, since the server may
-    have those of any step."""
+    """Surrounds the leader's generation, and connects to the server if necessary.
+
+    A new leader first sends its weights, since the server may have those of any step."""
     global _is_in_rollout
     generation = trainer.vllm_generation
     done = threading.Event()
@@ -58,13 +59,16 @@ def rollout(trainer: Any) -> Iterator[None]:
 
 
 def _report_waiting(done: threading.Event) -> None:
-    """A worker that uses no CPU time for a minute counts as hung, and rollouts can take longer."""
+    """Tells the controller that this worker is waiting, until the rollout is `done`.
+
+    A worker that uses no CPU time for a minute counts as hung, and rollouts can take longer."""
     deadline = time.monotonic() + _ROLLOUT_SECONDS_MAX
     while process.current and not done.wait(1) and time.monotonic() < deadline:
         process.current.library.teson_script_still_waiting()
 
 
-def _connect(connect: Any, client: Any, **keywords: Any) -> None:
+def _connect(connect: Original, client: Any, **keywords: object) -> None:
+    """Joins the server's NCCL group, but only in a rollout, and only while this worker leads."""
     if _is_in_rollout and process.current:
         if _has_open_update(client):
             client._finish_weight_update()
@@ -75,18 +79,23 @@ def _connect(connect: Any, client: Any, **keywords: Any) -> None:
 
 
 def _has_open_update(client: Any) -> bool:
-    """Whether a dead leader has left one. Only the server knows, since it may have been restarted.
+    """Asks the server whether a dead leader has left a weight update unfinished.
 
-    Trying to finish one is no way to find out: after an error in its workers, a tensor-parallel
-    server answers the next call with a stale error."""
+    Only the server knows, since it may have been restarted. Trying to finish an update is no way to
+    find out: after an error in its workers, a tensor-parallel server answers the next call with a
+    stale error."""
     question = {"method": "__getattr__", "args": ["_weight_update_active"]}
     requests = importlib.import_module("requests")  # The client's own session would retry.
     answer = requests.post(f"{client.base_url}/collective_rpc", json=question)
     return bool(answer.ok) and "True" in answer.json()["results"]
 
 
-def _gathered(weights: Iterator[Any], stream: Any) -> Iterator[tuple[str, torch.Tensor]]:
-    """Gathers on the script's `stream`, since some releases of vLLM iterate on their own."""
+def _gathered(
+    weights: Iterator[Any], stream: torch.cuda.Stream
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yields each name with its whole weight, ready for use on the consumer's CUDA stream.
+
+    It gathers on the script's `stream`, since some releases of vLLM iterate on another."""
     gathered = ((name, full_tensor(weight)) for name, weight in weights)
     while True:
         with torch.cuda.stream(stream):
@@ -97,7 +106,7 @@ def _gathered(weights: Iterator[Any], stream: Any) -> Iterator[tuple[str, torch.
         yield pair
 
 
-def _only_in_rollout(method: Any, /, *arguments: Any, **keywords: Any) -> Any:
+def _only_in_rollout(method: Original, /, *arguments: object, **keywords: object) -> object:
     if not _is_in_rollout:
         raise Unsupported(
             "`teson launch` supports vLLM only for the trainer's own rollouts, and not in a "

@@ -126,7 +126,7 @@ def _block_at(file: str, line: int) -> GuardedBlock | None:
     return _analyse(statement, range(statement.lineno, last.end_lineno + 1), scope, tree)
 
 
-def _analyse(statement: Any, lines: range, scope: ast.AST, tree: ast.AST) -> GuardedBlock:
+def _analyse(statement: ast.AST, lines: range, scope: ast.AST, tree: ast.AST) -> GuardedBlock:
     """Classifies the `lines` of `scope`, which is a function or the file's whole `tree`."""
     test = set(ast.walk(statement.test)) if isinstance(statement, ast.If) else set()
     own = [n for n in ast.walk(scope) if getattr(n, "lineno", 0) in lines and n not in test]
@@ -183,14 +183,14 @@ def _lasting(own: list[Any], nodes: list[Any], scope: ast.AST, lines: range) -> 
                 yield name
 
 
-def _assigned(node: Any) -> str:
+def _assigned(node: ast.AST) -> str:
     """Returns what the node defines or stores to, or an empty string."""
     if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
         return node.name
     return ast.unparse(node) if isinstance(getattr(node, "ctx", None), ast.Store) else ""
 
 
-def _is_read(name: str, scope: Any, lines: range) -> bool:
+def _is_read(name: str, scope: ast.AST, lines: range) -> bool:
     """Whether the code after `lines`, the next iteration or another function may read it."""
     uses = []
     pending = list(ast.iter_child_nodes(scope))
@@ -226,7 +226,7 @@ def _with_callees(own: Iterable[ast.AST], tree: ast.AST) -> list[ast.AST]:
     return nodes
 
 
-def _inlined(function: Any, call: Any) -> Iterator[ast.AST]:
+def _inlined(function: ast.FunctionDef, call: Any) -> Iterator[ast.AST]:
     """Yields a function's nodes, with the caller's variables in place of its parameters."""
     parameters = [each.arg for each in function.args.args]
     if isinstance(call.func, ast.Attribute):

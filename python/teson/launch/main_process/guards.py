@@ -53,7 +53,7 @@ class _Lazy(int, ProcessRole):
         self.per_host = per_host
         return self
 
-    def __reduce_ex__(self, _: Any) -> Any:
+    def __reduce_ex__(self, _: object) -> Any:
         return bool if isinstance(self, IsMain) else int, (self.real,)
 
 
@@ -80,13 +80,14 @@ def _compares_rank_with_zero(frame: FrameType) -> bool:
 def _comparison(name: str) -> Any:
     """Returns the operator `name`, whose result is a guard if it tells rank 0 from the others."""
 
-    def compare(self: Rank, other: Any) -> Any:
+    def compare(self: Rank, other: object) -> Any:
         if type(other) is int:
             # -1 means "not distributed", and is a guard only as in `rank in (-1, 0)`.
             is_pair = other == self.real == -1 and _compares_rank_with_zero(caller())
-            main, rest = (getattr(each, name)(other) for each in (other if is_pair else 0, 1 << 30))
-            if main != rest and other <= 1:
-                return IsMain(main, self.per_host)
+            on_main = getattr(other if is_pair else 0, name)(other)
+            elsewhere = getattr(sys.maxsize, name)(other)
+            if on_main != elsewhere and other <= 1:
+                return IsMain(on_main, self.per_host)
         return getattr(self.real, name)(other)
 
     return compare
@@ -116,7 +117,7 @@ class RankText(str, ProcessRole):
     def __ne__(self, other: Any) -> Any:
         return self.rank != int(other) if other in ("0", "-1") else True
 
-    def __reduce_ex__(self, _: Any) -> Any:
+    def __reduce_ex__(self, _: object) -> Any:
         return str, (str(self.rank.real),)
 
 

@@ -1,7 +1,7 @@
-"""Makes RANK and LOCAL_RANK guards in the script's own modules.
+"""Turns the script's reads of RANK and LOCAL_RANK into main-process guards.
 
-The variables stay unset, or libraries would start a process group. And `int()` returns a plain
-number, so the expressions that read them are replaced when a module is compiled.
+The variables stay unset, or libraries would start a process group. A special string in their place
+would not survive `int()`, so the expressions that read them are replaced when a module is compiled.
 """
 
 from __future__ import annotations
@@ -9,34 +9,43 @@ from __future__ import annotations
 import ast
 import re
 from types import CodeType
-from typing import Any
+from typing import TYPE_CHECKING
 
-from teson.launch.compat import PYTHON
+from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime.call_site import is_user_file
 
 from .guards import Rank, RankText
 
+if TYPE_CHECKING:
+    from importlib.machinery import SourceFileLoader
+
 _READERS = ("int", "get", "getenv")
+# It matches the output of ast.unparse, such as `int(os.getenv('LOCAL_RANK', '0'))`.
 _READ = re.compile(
     r"(int\()?(?:os\.)?(?:environ(?:\.get)?|getenv)[(\[]'(LOCAL_)?RANK'(?:, '?(0|-1)'?)?[)\]]+"
 )
 
 
 def read(default: int, per_host: bool, as_number: bool) -> Rank | RankText:
+    """Returns the value of a rewritten expression. Only the code from `_Rewriter` calls it."""
     text = RankText(default)
     text.rank = Rank(default, per_host)
     return text.rank if as_number else text
 
 
 class _Rewriter(ast.NodeTransformer):
-    def visit_Call(self, node: ast.Call) -> Any:
+    def visit_Call(self, node: ast.Call) -> ast.AST:
         may_read = getattr(node.func, "attr", getattr(node.func, "id", "")) in _READERS
         found = _READ.fullmatch(ast.unparse(node)) if may_read else None
-        # Without a default or int(), the script is asking whether it is distributed.
-        if not found or not (found[1] or found[3]):
+        if not found:
             return self.generic_visit(node)
-        as_number = bool(found[1]) or not found[0].endswith("')")
-        arguments = int(found[3] or 0), bool(found[2]), as_number
+        int_call, local_prefix, default = found.groups()
+        # Without a default or int(), the script is asking whether it is distributed.
+        if not int_call and not default:
+            return self.generic_visit(node)
+
+        as_number = bool(int_call) or not found[0].endswith("')")
+        arguments = int(default or 0), bool(local_prefix), as_number
         call = ast.parse(f"__import__('sys').modules[{__name__!r}].read{arguments}", mode="eval")
         for each in ast.walk(call.body):
             ast.copy_location(each, node)
@@ -44,6 +53,7 @@ class _Rewriter(ast.NodeTransformer):
 
 
 def compile_source(source: bytes, path: str) -> CodeType:
+    """Compiles a module, with calls of `read` in place of its reads of the rank."""
     tree = _Rewriter().visit(ast.parse(source, path)) if b"RANK" in source else source
     return compile(tree, path, "exec", dont_inherit=True)
 
@@ -52,7 +62,7 @@ def install(package: str) -> None:
     """Compiles the user's modules and the `package`'s with `compile_source`."""
 
     @PYTHON.wrap("importlib.machinery:SourceFileLoader.get_code")
-    def get_code(original: Any, loader: Any, name: str) -> Any:
+    def get_code(original: Original, loader: SourceFileLoader, name: str) -> object:
         is_own = name.partition(".")[0] == package or is_user_file(loader.path)
         if is_own and b"RANK" in (source := loader.get_data(loader.path)):
             return compile_source(source, loader.path)

@@ -15,12 +15,13 @@ from teson.launch.runtime.call_site import caller, location
 
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
+    from teson.launch.step.sharding import ParameterSharding
 
 _visits = collections.Counter[object]()
 
 
 def runner_if_any() -> StepRunner | None:
-    """There is none before the script has imported torch."""
+    """Returns this worker's runner, or None if the script has not imported torch yet."""
     if "torch" not in sys.modules:
         return None
     from teson.launch import current
@@ -29,15 +30,20 @@ def runner_if_any() -> StepRunner | None:
 
 
 def key_of(place: object, per_host: bool = False) -> object:
-    """Names this visit of a place alike on all workers, whichever loops they have skipped."""
+    """Returns a key for this visit of a `place` in the script, for use with notes.py.
+
+    It is the same on all workers, or on those of one host, whichever loops they have skipped."""
     runner = runner_if_any()
-    key = place, runner.script.position.place() if runner else (0,)
+    position = runner.script.position.place() if runner else (0,)
+    key = place, position
     _visits[key] += 1
     return key, _visits[key], per_host and socket.gethostname()
 
 
 def _stack() -> object:
-    """Tells a helper's callers apart, of which a late worker may skip some."""
+    """Returns the lines of all calling frames.
+
+    They tell a helper function's callers apart, of which a late worker may skip some."""
     return tuple(location(frame) for frame, _ in traceback.walk_stack(caller()))
 
 
@@ -45,13 +51,13 @@ def _stack() -> object:
 def going_first(per_host: bool) -> Iterator[None]:
     """All workers run the block, but one does so before the others."""
     runner = runner_if_any()
-    is_alone = runner and runner.is_local or not process.is_main_thread()
+    is_alone = (runner and runner.is_local) or not process.is_main_thread()
     with nullcontext() if is_alone else notes.first(key_of(_stack(), per_host)):
         yield
 
 
 def barrier() -> None:
-    """Waits for the workers in the quorum. Before that, each guard has ordered them already."""
+    """Waits for the workers in the quorum. Until they join, each guard orders them itself."""
     runner = runner_if_any()
     if runner and not runner.is_local and process.is_main_thread():
         runner.broadcast(None)
@@ -59,12 +65,15 @@ def barrier() -> None:
 
 @contextmanager
 def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
-    """Yields whether this worker is to run the block, in which the job's calls stay local."""
+    """Yields whether this worker is to run the block, in which the job's calls stay local.
+
+    With `waits`, the other workers wait for the block to end where they can. With `per_host`
+    too, one worker of each host runs a block that comes before they have joined."""
     runner = runner_if_any()
     key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
 
-    def wait_for_shards(sharding: Any) -> None:
-        # Before they join, a guard may follow a look at a file, so that not all come to it.
+    def wait_for_shards(sharding: ParameterSharding) -> None:
+        # Before the workers join, a guard may depend on whether a file exists, so some may skip it.
         if not key or notes.was_released(key):
             sharding.barrier()
 
@@ -79,28 +88,34 @@ def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
             yield is_main
 
 
-def on_main(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+def on_main(function: Callable[..., Any], /, *arguments: object, **keywords: object) -> Any:
     """Calls `function` on the main process. The others get None."""
     runner = runner_if_any()
-    if not process.is_main_thread() or runner and runner.is_local:
-        return None if runner and runner.defers_to_leader else function(*arguments, **keywords)
+    if not process.is_main_thread() or (runner and runner.is_local):
+        if runner and runner.defers_to_leader:
+            return None
+        return function(*arguments, **keywords)
     with turn() as is_main:
         is_main &= not process.worker().replayed_step
         return function(*arguments, **keywords) if is_main else None
 
 
 def is_in_loop(runner: StepRunner | None) -> bool:
-    """There a guard may follow a clock, so that not all workers come to it, and none can wait."""
+    """Whether the script is within one of the job's loops, in code that all workers run.
+
+    A guard there may depend on a clock. Some workers may then skip it, so none can wait for it."""
     return runner is not None and len(runner.script.position.frames) > 1 and not runner.is_local
 
 
 def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
-    """Yields whether this worker is the main one: the first to come before they have joined, and
-    the leader afterwards."""
+    """Returns a context that yields whether this worker is the main process.
+
+    That is the first worker to arrive until they have joined, and the leader afterwards."""
     is_first = process.worker().is_first_worker
     if not runner or not runner.script.has_joined:
         return notes.first(key) if waits else nullcontext(is_first)
     if not runner.is_live or process.worker().replayed_step:
+        # This worker only repeats a part of the script that the run has been through.
         return nullcontext(False)
     if not waits or is_in_loop(runner):
         return nullcontext(runner.workers.leads if runner.workers.has_leader else is_first)
@@ -109,10 +124,14 @@ def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractCont
 
 @contextmanager
 def _on_leader(runner: StepRunner) -> Iterator[bool]:
-    """The others wait in a round that the leader enters after the block. If it dies, its successor
-    answers that round with "pending", and runs the block itself. All repeat one that has raised."""
-    while (outcome := runner.broadcast("pending")) == "pending" and not runner.workers.leads:
-        pass
+    """Yields True on the leader, and False on the others once the leader has left the block.
+
+    The others wait in a round that the leader enters after the block. If it dies, its successor
+    answers that round with "pending", and runs the block itself. If the block raises an exception,
+    all the others run it too."""
+    outcome = runner.broadcast("pending")
+    while outcome == "pending" and not runner.workers.leads:
+        outcome = runner.broadcast("pending")
     if outcome != "pending":
         yield outcome == "raised"
         return

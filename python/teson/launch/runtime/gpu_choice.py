@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from teson.launch import compat
 
@@ -18,7 +17,9 @@ _VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVIC
 
 
 def show_one_gpu(worker: Process) -> None:
-    """Takes the least used GPU. Ties go by rank, so that equal shards sit on the same rail."""
+    """Hides all GPUs but the least used one, or all of them if the job runs on CPUs.
+
+    Ties go by rank, so that equal shards sit on the same network rail."""
     if worker.settings["train.device"] != "cuda":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
         os.environ.pop("HIP_VISIBLE_DEVICES", None)  # It would take precedence.
@@ -28,15 +29,22 @@ def show_one_gpu(worker: Process) -> None:
     if not torch.version.cuda and not torch.version.hip:
         return
     compat.TORCH_GPU.check()
-    variable = "HIP_VISIBLE_DEVICES" if torch.version.hip else "CUDA_VISIBLE_DEVICES"
-    cuda = torch.cuda
-    count = cuda._device_count_amdsmi() if torch.version.hip else cuda._device_count_nvml()
+    if torch.version.hip:
+        variable = "HIP_VISIBLE_DEVICES"
+        count = torch.cuda._device_count_amdsmi()
+    else:
+        variable = "CUDA_VISIBLE_DEVICES"
+        count = torch.cuda._device_count_nvml()
     if count < 0:  # With MIG or without amdsmi only the runtime knows, and it reads variables once.
         code = "import torch; print(torch.cuda.device_count())"
         count = int(subprocess.check_output([sys.executable, "-c", code]).split()[-1])
+
     if count:
         visible = os.environ.get(variable) or os.environ.get("CUDA_VISIBLE_DEVICES")
-        names = visible.split(",")[:count] if visible else [str(i) for i in range(count)]
+        if visible:
+            names = visible.split(",")[:count]
+        else:
+            names = [str(index) for index in range(count)]
         count = len(names)  # With ROCR_VISIBLE_DEVICES, torch has counted that list instead.
         first = int(os.environ.get("TESON_WORKER_RANK", "0")) % count
         names = names[first:] + names[:first]
@@ -55,12 +63,14 @@ def no_gpu_yet(worker: Process) -> Iterator[None]:
         return
     import torch
 
-    def give_up(*_: Any) -> None:
+    def give_up(*_: object) -> None:
         print("teson: no standby, since the imports may initialize the GPU", file=sys.stderr)
         os._exit(1)
 
     if not torch.version.cuda:
         give_up()
+
+    # With NVML, `torch.cuda.is_available()` does not initialize the driver.
     first = (os.environ.get("CUDA_VISIBLE_DEVICES") or "0").split(",")[0]
     meanwhile = {"CUDA_VISIBLE_DEVICES": first, "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
     before = {name: os.environ[name] for name in meanwhile if name in os.environ}
@@ -76,13 +86,17 @@ def no_gpu_yet(worker: Process) -> Iterator[None]:
 
 
 def _keep_choice(pid: int) -> None:
-    """Once the runtime has read the variables, the script may change them for its children."""
+    """Ignores the script's own choice of GPUs, with a message.
+
+    Once the runtime has read the variables, the script may change them for its children."""
     import torch
 
     chosen = dict(os.environ)
 
     @compat.PYTHON.wrap("os:_Environ.__setitem__")
-    def assign(original: Any, environment: Any, name: Any, value: Any) -> None:
+    def assign(
+        original: compat.Original, environment: object, name: str, value: str | None
+    ) -> None:
         if name in _VARIABLES and os.getpid() == pid and not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             print(
                 f"teson: ignoring the script's change of {name}, since each worker has a GPU of "

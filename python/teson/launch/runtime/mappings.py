@@ -27,6 +27,7 @@ def remap(array: Any, sharing: int) -> None:
     """Maps the real file at the array's address, with MAP_PRIVATE or MAP_SHARED."""
     if array.base.closed:
         return
+    # NumPy begins its mapping at the page boundary before the array.
     lead = array.offset % mmap.ALLOCATIONGRANULARITY
     end = array.offset + array.nbytes
     with open(os.open(array.filename, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:

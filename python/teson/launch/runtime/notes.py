@@ -10,7 +10,7 @@ import pathlib
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Callable, TypeVar
+from typing import IO, Callable, TypeVar
 
 from teson.common.replacing import replacing
 
@@ -22,7 +22,9 @@ _running: list[pathlib.Path] = []  # the marks that other workers are waiting fo
 
 
 def path_of(key: object, per_session: bool) -> pathlib.Path:
-    """The controller removes the session's folder when it starts, and the other for a new run."""
+    """Returns the file of the note for `key`.
+
+    A note lasts for the whole run, or if it is `per_session`, until the controller starts again."""
     name = hashlib.blake2b(repr(key).encode(), digest_size=12).hexdigest()
     folder = "session_notes" if per_session else "notes"
     return pathlib.Path(process.worker().settings["run_dir"], folder, f"{name}.json")
@@ -40,8 +42,9 @@ def agree(key: object, choose: Callable[[], T], per_session: bool = False) -> T:
 
 @contextmanager
 def first(key: object) -> Iterator[bool]:
-    """Yields True on one worker, and False on the others once that one has left the block. If it
-    dies or raises, another takes its place."""
+    """Yields True on one worker, and False on the others once that one has left the block.
+
+    If it dies or raises an exception, another worker takes its place."""
     mark = path_of(key, per_session=True)
     logs = mark.parents[1] / "interrupted"
     # An earlier session may have ended within a block.
@@ -78,17 +81,20 @@ def predates_notes() -> bool:
     """Whether release 0.2 has begun the run, as far as its folder tells."""
     note = path_of("workers", per_session=False)
     steps = note.parents[1] / "metrics.jsonl"
-    has_begun = process.worker().replayed_step or steps.exists() and steps.stat().st_size
+    has_begun = process.worker().replayed_step or (steps.exists() and steps.stat().st_size)
     return bool(has_begun) and not note.exists()
 
 
-def _lock(result: pathlib.Path) -> Any:
-    """Returns the locked file, or None as soon as `result` exists."""
+def _lock(result: pathlib.Path) -> IO[bytes] | None:
+    """Waits for the right to write `result`, and returns a file whose closing gives that up.
+
+    Returns None as soon as `result` exists."""
     path = result.with_suffix(".lock")
     path.parent.mkdir(parents=True, exist_ok=True)
     file = path.open("a+b", buffering=0)
     is_locked = False
     while not result.exists():
+        # The previous holder may have written the result, so that is tested again with the lock.
         if is_locked:
             return file
         try:

@@ -13,33 +13,43 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
 
 _ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\0")
 _LINE_MAX = 64 << 10
 _HELD_MAX = 1000
 
 
+class _Line(NamedTuple):
+    place: list[int]
+    is_error: bool
+    text: bytes
+
+
 class Output:
+    """Takes over sys.stdout and sys.stderr, and decides which lines go to the controller."""
+
     def __init__(self, library: ctypes.CDLL) -> None:
         self._library = library
         self._speaks = False
         self._process = os.getpid()
-        self._place = [0, 0, 0]  # job::PrintedLine::Place
-        self._held: collections.deque[tuple[list[int], bool, bytes]]
-        self._held = collections.deque(maxlen=_HELD_MAX)
+        # This is a job::PrintedLine::Place: the incarnation, the rounds so far, and lines since.
+        self._place = [0, 0, 0]
+        self._held: collections.deque[_Line] = collections.deque(maxlen=_HELD_MAX)
         self._in_item: bool | None = False  # None: in an audit
         self.is_replaying = False
         self._streams = _Tee(sys.stdout, self, False), _Tee(sys.stderr, self, True)
         sys.stdout, sys.stderr = self._streams
 
     def end_lines(self) -> None:
+        """Passes on the last line of each stream, if it lacks a newline."""
         for stream in self._streams:
             stream.end_line()
 
     def move_on(self, incarnation: int, rounds: int, leads: bool) -> None:
+        """Notes the job's progress. A new leader sends its held lines, and others drop old ones."""
         self._speaks = leads
-        while self._held and (leads or self._held[0][0][1] + 1 < rounds):
+        while self._held and (leads or self._held[0].place[1] + 1 < rounds):
             line = self._held.popleft()
             if leads:
                 self._send(*line)
@@ -48,6 +58,7 @@ class Output:
 
     @contextmanager
     def item(self, is_audit: bool) -> Iterator[None]:
+        """Surrounds an item, whose lines this worker sends itself, unless it is only an audit."""
         self._in_item = None if is_audit else True
         try:
             yield
@@ -66,13 +77,14 @@ class Output:
             self.is_replaying, self._in_item = before
 
     def print_traceback(self, text: str) -> None:
-        """The log gets each one, and the terminal only the first of its kind."""
+        """Writes a traceback to the log. The terminal shows only the first of its kind."""
         with self.aside():
             self.take(True, text.rstrip()[-_LINE_MAX:])
             self.is_replaying = True
             sys.stderr.write(text)
 
     def take(self, is_error: bool, line: str) -> None:
+        """Sends, holds or drops a complete line of standard output or standard error."""
         if self.is_replaying or self._in_item is None or os.getpid() != self._process:
             return
         text = _ESCAPE.sub("", line).expandtabs().encode(errors="replace")
@@ -83,13 +95,15 @@ class Output:
         if self._speaks:
             self._send(self._place, is_error, text)
         else:
-            self._held.append((self._place.copy(), is_error, text))
+            self._held.append(_Line(self._place.copy(), is_error, text))
 
     def _send(self, place: list[int] | None, is_error: bool, text: bytes) -> None:
         self._library.teson_script_print(place and (ctypes.c_uint64 * 3)(*place), is_error, text)
 
 
 class _Tee:
+    """A text stream that writes to the worker's log, and passes complete lines to an Output."""
+
     def __init__(self, stream: TextIO, output: Output, is_error: bool) -> None:
         self._stream = stream
         self._output = output
@@ -101,9 +115,11 @@ class _Tee:
             self._stream.write(text)
         *lines, rest = (self._open_line + text).split("\n")
         # Of a progress bar, only the last state is shown.
-        self._open_line = rest[rest.rstrip("\r").rfind("\r") + 1 :][:_LINE_MAX]
+        start = rest.rstrip("\r").rfind("\r") + 1
+        self._open_line = rest[start:][:_LINE_MAX]
         for line in lines:
-            self._output.take(self._is_error, line.rstrip("\r").rpartition("\r")[2][:_LINE_MAX])
+            _, _, visible = line.rstrip("\r").rpartition("\r")
+            self._output.take(self._is_error, visible[:_LINE_MAX])
         return len(text)
 
     def flush(self) -> None:

@@ -1,8 +1,9 @@
-"""Lets a restart read back what it writes to a spared file, if the run has rewritten that file.
+"""Lets a restart read back what it writes to a spared file (see repeats.py).
 
-The real file may then hold a later stage's data. One that was written only once is better than a
-copy, which a restart may have made from untrained weights. For the same reason, a copy replaces the
-real file only if the checkpoint shows that the file had the copy's contents at the saved step.
+If the run has rewritten such a file, the real one may hold a later stage's data, so the restart
+works on a private copy. A file that was written only once gets no copy, which a restart might fill
+from untrained weights. For the same reason, a copy replaces the real file only if the checkpoint
+shows that the file had the copy's contents at the saved step.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ import tempfile
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Callable
+from typing import Callable
 
 from teson.common.file_events import muted
+from teson.launch import FilePath
 
 PathRule = Callable[[str], bool]  # selects files by their path
 _SAMPLES = 16
@@ -27,7 +29,7 @@ _rules: list[PathRule] = []
 
 @contextmanager
 def keeping(is_rewritten: PathRule) -> Iterator[None]:
-    """Surrounds the way to the saved step, and deletes the copies afterwards."""
+    """Allows copies of the files that `is_rewritten` selects, and deletes them after the block."""
     _rules.append(is_rewritten)
     try:
         yield
@@ -35,19 +37,21 @@ def keeping(is_rewritten: PathRule) -> Iterator[None]:
         _rules.remove(is_rewritten)
         with muted():
             while _copies:
-                shutil.rmtree(os.path.dirname(_copies.popitem()[1]), ignore_errors=True)
+                _, copy = _copies.popitem()
+                shutil.rmtree(os.path.dirname(copy), ignore_errors=True)
 
 
-def find(file: Any) -> str | None:
+def find(file: object) -> str | None:
     """Returns the path of this file's copy, if it has one."""
-    is_path = isinstance(file, (str, os.PathLike))
-    copy = _copies.get(os.path.realpath(file)) if _copies and is_path else None
+    if not isinstance(file, (str, os.PathLike)) or not _copies:
+        return None
+    copy = _copies.get(os.path.realpath(file))
     # A loader's forked worker outlives the copies.
     return copy if copy and os.path.exists(copy) else None
 
 
 def checksum(path: str) -> int | None:
-    """Returns that of a file's size and of blocks from its start to its end, or None."""
+    """Returns a checksum of a file's size and of evenly spaced blocks, or None if unreadable."""
     with suppress(OSError):
         if os.path.isfile(path):
             with io.FileIO(path) as file:  # `open` would read the copy.
@@ -61,7 +65,7 @@ def checksum(path: str) -> int | None:
 
 @muted()
 def publish(saved: dict[str, int | None]) -> None:
-    """Takes back the files that the run has rewritten since they had the `saved` checksums."""
+    """Overwrites each real file with its copy, if only the copy has the `saved` checksum."""
     for path, copy in _copies.items():
         if saved.get(path) and checksum(path) != saved[path] == checksum(copy):
             # Other workers may be writing the same bytes, or have the file mapped.
@@ -71,7 +75,7 @@ def publish(saved: dict[str, int | None]) -> None:
 
 
 @muted()
-def make(file: Any) -> str | None:
+def make(file: FilePath) -> str | None:
     """Returns where to write a new version of this spared file, or None if it needs no copy."""
     path = os.path.realpath(file)
     if path not in _copies and any(rule(path) for rule in _rules):
@@ -80,7 +84,7 @@ def make(file: Any) -> str | None:
 
 
 @muted()
-def open_descriptor(file: Any, flags: int) -> int:
+def open_descriptor(file: FilePath, flags: int) -> int:
     """Opens the copy, or else a nameless file, since /dev/null cannot be synced or mapped."""
     copy = make(file) if flags & os.O_TRUNC else find(file)
     if copy:

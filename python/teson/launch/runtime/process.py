@@ -34,7 +34,7 @@ _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopI
 
 
 class Process:
-    """The connection to the controller."""
+    """A worker's connection to the controller, its settings, and its place in the run."""
 
     def __init__(self, with_libtorch: bool) -> None:
         self.library, self._refusal = open_library(with_libtorch)
@@ -85,6 +85,7 @@ class Process:
         elif isinstance(error, SystemExit):
             message = f"the script has exited with {error.code!r}"
         else:
+            # The traceback starts in the script, as it would under plain `python`.
             trace = error.__traceback__
             while trace and trace.tb_next and _is_ours(trace.tb_frame):
                 trace = trace.tb_next
@@ -96,6 +97,8 @@ class Process:
                 " (a restart runs the script again from its first line, which then finds the "
                 "files that this run has written so far)"
             )
+
+        # A mistake would recur in every replacement, so it ends the run.
         may_pass = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
         is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
         is_mistake |= self.is_following and isinstance(error, _PROGRAM_ERRORS)
@@ -105,7 +108,7 @@ class Process:
         elif "does not have a deterministic implementation" in message:
             message += " `teson launch --no-deterministic` allows such operators"
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
-        raise AssertionError
+        raise AssertionError  # That call never returns.
 
 
 def worker() -> Process:
@@ -116,9 +119,10 @@ def worker() -> Process:
 
 def is_deterministic() -> bool:
     """False with --no-deterministic."""
-    return not current or "deterministic=false" not in (
-        current.settings.get("script.options") or ()
-    )
+    if not current:
+        return True
+    options = current.settings.get("script.options") or ()
+    return "deterministic=false" not in options
 
 
 def is_main_thread() -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy
 import torch
 
-State = tuple[Any, ...]
+State = tuple[Any, ...]  # of Python, NumPy, torch's CPU, and the GPU if CUDA is initialized
 
 
 def _torch_generators() -> list[torch.Generator]:
@@ -34,6 +34,7 @@ def set_state(state: State) -> None:
 
 
 def seed(*key: object) -> None:
+    """Seeds all generators from the `repr` of `key`, which must be the same in every process."""
     number = int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=8).digest(), "little")
     random.seed(number)
     numpy.random.seed([number >> 32, number & 0xFFFFFFFF])
@@ -43,7 +44,7 @@ def seed(*key: object) -> None:
 
 @contextmanager
 def seeded(*key: object) -> Iterator[None]:
-    """Random numbers that depend only on `key`. The surrounding stream is left as it was."""
+    """Gives the block random numbers that depend only on `key`, and then restores the state."""
     outer = get_state()
     seed(*key)
     try:

@@ -13,15 +13,16 @@ import sys
 from typing import Any, Callable
 
 from teson.common.file_events import Change, FileEvent, announce
-from teson.launch.compat import PYTHON
+from teson.launch import FilePath
+from teson.launch.compat import PYTHON, Original
 
 from . import private_copies
 from .call_site import caller, is_user_file
 from .repeats import is_spared, paths_in
 
 _WRITING = os.O_WRONLY | os.O_RDWR
-_scratch = ""
-_depth = 0  # of calls
+_scratch = ""  # It stays empty unless this process is a replay.
+_depth = 0  # how many invocations of `call` are running
 
 
 class _StartsProgram(BaseException):
@@ -43,7 +44,9 @@ def install(scratch: str) -> None:
 
 
 def call(function: Callable[[], Any]) -> Any:
-    """Returns the value of `function`, or None if it would start another program."""
+    """Calls `function` with its writes through Python's `open` diverted.
+
+    Returns its value, or None if it was stopped before starting another program."""
     global _depth
     _depth += 1
     try:
@@ -53,8 +56,10 @@ def call(function: Callable[[], Any]) -> Any:
         _depth -= 1
 
 
-def write_natively(path: Any, write: Callable[[Any], None]) -> None:
-    """Treats a writer that bypasses Python's `open` like any other."""
+def write_natively(path: FilePath, write: Callable[[Any], None]) -> None:
+    """Calls `write`, which bypasses Python's `open`, with the path that it may write to.
+
+    That is `path` or a copy. For a spared file that needs no copy, the call is left out."""
     if is_spared(path):
         if copy := private_copies.make(path):
             write(copy)
@@ -66,25 +71,30 @@ def write_natively(path: Any, write: Callable[[Any], None]) -> None:
     write(path)
 
 
-def _is_protected(path: Any) -> bool:
+def _is_protected(path: object) -> bool:
+    """Whether the running code's writes to `path` must go to the scratch folder."""
     if not _scratch or not isinstance(path, (str, bytes, os.PathLike)):
         return False
     if os.path.realpath(os.fsdecode(path)).startswith((_scratch, "/dev/null", "/proc/")):
         return False
+    # These modules write on behalf of their caller.
     frame = caller()
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(("pathlib", "shutil")):
         frame = frame.f_back
     return _depth > 0 or (is_user_file(frame.f_code.co_filename) and os.path.exists(path))
 
 
-def _copy_of(path: Any) -> str:
-    """The file keeps its name, since some formats record it."""
+def _copy_of(path: FilePath) -> str:
+    """Returns a file's path in the scratch folder. The name stays, since some formats record it."""
     copy = _scratch + os.path.realpath(os.fsdecode(path))
     os.makedirs(os.path.dirname(copy), exist_ok=True)
     return copy
 
 
-def _open(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: Any) -> Any:
+def _open(
+    original: Original, file: FilePath, mode: str = "r", *others: object, **keywords: object
+) -> object:
+    # A file that does not exist may have been written to the scratch folder, and is read there.
     if _is_protected(file) and (set(mode) & set("wax+") or not os.path.exists(file)):
         source = file
         file = _copy_of(file)
@@ -93,18 +103,20 @@ def _open(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: A
     return original(file, mode, *others, **keywords)
 
 
-def _open_descriptor(original: Any, path: Any, flags: int, *others: Any, **keywords: Any) -> Any:
+def _open_descriptor(
+    original: Original, path: FilePath, flags: int, *others: object, **keywords: object
+) -> object:
     if flags & _WRITING and _is_protected(path):
         path = _copy_of(path)
         flags = flags | os.O_CREAT
     return original(path, flags, *others, **keywords)
 
 
-def _change(original: Any, *arguments: Any, **keywords: Any) -> None:
+def _change(original: Original, *arguments: object, **keywords: object) -> None:
     if not any(map(_is_protected, paths_in(arguments, keywords))):
         original(*arguments, **keywords)
 
 
-def _audit(event: str, _: Any) -> None:
+def _audit(event: str, _: object) -> None:
     if _depth and event in ("subprocess.Popen", "os.system"):
         raise _StartsProgram

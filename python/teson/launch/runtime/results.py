@@ -16,7 +16,10 @@ _CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first.
 
 
 class Results:
-    """The list is a file in the run's folder, to which all workers append."""
+    """Records this worker's writes, and spares the run's earlier results until `go_live`.
+
+    The list of results is a file in the run's folder, to which all workers append. Each entry is a
+    path and a slash between two NUL bytes, so a substring search finds a path or its contents."""
 
     def __init__(self, run_dir: str, others_train: bool) -> None:
         self._run_dir = Path(run_dir).resolve()
@@ -34,12 +37,12 @@ class Results:
         file_events.listen(self._note)
 
     def checksums(self) -> dict[str, int | None]:
-        """Returns those of the script's files, which a checkpoint holds for `publish`."""
+        """Returns checksums of the script's files, which `private_copies.publish` needs later."""
         paths = list(self._touched)[:_CHECKSUMS_MAX]
         return {path: private_copies.checksum(path) for path in paths}
 
     def go_live(self) -> None:
-        """From here on, the script does what the run has not done before."""
+        """Stops sparing files, since the script now does what the run has not done before."""
         self._protection.close()
         self.is_repeating = False
         self._is_live = True
@@ -49,6 +52,7 @@ class Results:
             self._add(path)
 
     def _note(self, event: file_events.FileEvent) -> None:
+        """Lists a file when it is first changed, and again when it is first overwritten."""
         if self._run_dir in Path(event.path).parents:
             return
         loses_data = event.change != file_events.Change.AMEND and os.path.isfile(event.path)
@@ -58,6 +62,7 @@ class Results:
         if self._is_live and loses_data and is_second:
             self._rewritten.add(event.path)
             self._add(_REWRITTEN + event.path)
+
         is_new = event.path not in self._written
         is_idle = event.change == file_events.Change.MAKE_FOLDER and os.path.exists(event.path)
         if is_new and not is_idle:
@@ -72,7 +77,8 @@ class Results:
                 file.write(os.fsencode(f"\0{path}/\0"))
 
     def _is_rewritten(self, path: str) -> bool:
-        """It is asked for each write that is diverted."""
+        """Whether the run has overwritten its own version of this file."""
+        # `_note` hears of no diverted write, so an overwrite is noted here.
         self._touched[path] = None
         entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
         return self._list.exists() and entry in self._list.read_bytes()

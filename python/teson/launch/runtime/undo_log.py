@@ -16,14 +16,16 @@ from teson.common.kept_files import KeptFiles
 
 from . import process
 
+_PATHS_SHOWN = 9
 _logs: dict[KeptFiles, set[str]] = {}  # of the running blocks, with what each has created
 
 
 def undo(log: Path) -> None:
-    """Takes away what a dead worker has listed in this folder, if it exists, and says so."""
+    """Moves aside the files that a dead worker has listed in the folder `log`, and says so."""
     if log.exists():
         aside = log.parents[1] / "set_aside" / os.urandom(4).hex()
-        moved = ", ".join(map(str, KeptFiles(log).restore(KeptFiles(aside))[:9]))
+        restored = KeptFiles(log).restore(KeptFiles(aside))
+        moved = ", ".join(map(str, restored[:_PATHS_SHOWN]))
         with process.worker().output.aside():
             print(
                 "teson: a worker died in a block that the main process runs first or alone. It "
@@ -34,7 +36,9 @@ def undo(log: Path) -> None:
 
 @contextmanager
 def recording(folder: Path) -> Iterator[None]:
-    """Lists new files and folders in `folder`, which is gone afterwards."""
+    """Lists the files and folders that the block creates, in a log at `folder`.
+
+    The log outlasts the block only if the process dies."""
     with file_events.muted():
         folder.mkdir(parents=True, exist_ok=True)
     log = KeptFiles(folder)
@@ -54,7 +58,8 @@ def stop() -> None:
 
 @file_events.muted()
 def _end(log: KeptFiles) -> None:
-    """Threads and forked processes add to the log while its folder exists, so that goes at once."""
+    """Deletes a log."""
+    # Threads and forked processes add to the log while its folder exists, so that goes at once.
     with suppress(OSError):
         ended = log.folder.rename(log.folder.parent.with_name(f"ended-{os.urandom(4).hex()}"))
         KeptFiles(ended).discard()
@@ -62,7 +67,7 @@ def _end(log: KeptFiles) -> None:
 
 
 def note(event: FileEvent) -> None:
-    """Listens to file_events."""
+    """Adds a file event to the log of the innermost running block, if there is one."""
     removed = event.path if event.change == Change.REMOVE else event.source
     for log, created in list(_logs.items())[-1:]:
         if removed not in created and os.path.lexists(removed):

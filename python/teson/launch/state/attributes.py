@@ -28,18 +28,19 @@ _KEPT_OTHERWISE = (
 Attributes = dict[str, tuple[str, Any]]  # "data", "state" or "helper", and what was saved
 
 
-def _is_helper(value: Any) -> bool:
-    """An object of one of the script's own classes."""
+def _is_helper(value: object) -> bool:
+    """Whether it is an object of the script's own, whose attributes are saved in turn."""
     if hasattr(value, "callback_handler") or hasattr(value, "to_dict"):  # a trainer, or settings
         return False
     return hasattr(value, "__dict__") and is_user_object(value) and type(value) is not Namespace
 
 
-def _entries(owner: Any) -> Any:
+def _entries(owner: object) -> Any:
     return getattr(owner, "__dict__", owner if isinstance(owner, dict) else {})
 
 
-def attributes_of(owner: Any, depth: int = 1) -> Attributes:
+def attributes_of(owner: object, depth: int = 1) -> Attributes:
+    """Returns the attributes that can be saved, and leaves out the rest. Data is not copied."""
     found: Attributes = {}
     for name, value in _entries(owner).items():
         if name in NOT_STATE or isinstance(value, _KEPT_OTHERWISE):
@@ -53,7 +54,8 @@ def attributes_of(owner: Any, depth: int = 1) -> Attributes:
     return found
 
 
-def load_attributes(owner: Any, attributes: Attributes) -> None:
+def load_attributes(owner: object, attributes: Attributes) -> None:
+    """Restores a result of `attributes_of`. Raises Refusal if an object to load into is missing."""
     for name, (kind, saved) in attributes.items():
         present = owner[name] if isinstance(owner, defaultdict) else _entries(owner).get(name)
         if kind == "data":
@@ -63,5 +65,7 @@ def load_attributes(owner: Any, attributes: Attributes) -> None:
                 f"{type(owner).__name__}.{name} was made during the training, so a new worker "
                 "has nothing to load its state into; make it before the first step"
             )
+        elif kind == "state":
+            load_state(present, saved)
         else:
-            load_state(present, saved) if kind == "state" else load_attributes(present, saved)
+            load_attributes(present, saved)

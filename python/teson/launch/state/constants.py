@@ -15,10 +15,10 @@ class Constants:
         self._first: dict[str, float] = {}  # by name
 
     def _numbers(self) -> dict[str, Place]:
+        """Returns the kept objects' ints and floats by name, except in dormant holders."""
         found = {}
-        pending = [
-            each for each in self._census.find(()).children.values() if not each.is_namespace
-        ]
+        roots = self._census.find(()).children.values()
+        pending = [each for each in roots if not each.is_namespace]
         for holder in pending:
             pending += (each for each in holder.children.values() if not each.is_dormant)
             for key, value in holder.members().items():
@@ -32,7 +32,7 @@ class Constants:
             self._first.setdefault(name, holder.get(key))
 
     def forget(self) -> None:
-        """The next training has other objects under the same names."""
+        """Drops the noted values, since the next training has other objects of the same names."""
         self._first.clear()
 
     def save(self) -> list[int]:
@@ -44,8 +44,10 @@ class Constants:
         ]
 
     def settle(self, constants: set[int], applies: bool) -> list[str]:
-        """After a load, returns a phrase for each of the saved `constants` to which the script
-        gives another value. If it `applies` them, those values replace the loaded ones."""
+        """After a load, returns a phrase for each constant to which the script gives a new value.
+
+        `constants` comes from `save`. If `applies` is true, the new values replace the loaded
+        ones."""
         edits = []
         for name, (holder, key) in self._numbers().items():
             saved = holder.get(key)

@@ -1,4 +1,9 @@
-"""Saves what the census has seen change and no kept object holds, or else names it."""
+"""Saves the state that a script has not declared, or else names it.
+
+This *found state* is whatever the census has seen change, and no kept object holds. Data is saved.
+What a restarted worker rebuilds on its way gets only a *stamp*, a quick digest to check it by. All
+else is reported as lost, unless a new worker makes its own.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ _SUMMED_ENTRIES_MAX = 65_536
 _SUMMED_BYTES_MAX = 16_000_000
 _CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
 _NUMERIC = (int, float, torch.Tensor, numpy.ndarray)
+_CONTAINERS = (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
 Entry = tuple[str, Path, Hashable, Packed]  # a name, a holder, its key, and the value or stamp
 
@@ -53,8 +59,8 @@ class Found:
 
     values: list[Entry]
     stamps: list[Entry]  # of what a restarted worker makes itself
-    lost: list[str]
-    process: int
+    lost: list[str]  # the names of what has changed, but cannot be saved
+    process: int  # the pid of the worker that has saved it
 
 
 class FoundState:
@@ -70,6 +76,7 @@ class FoundState:
         self._checksums: dict[Holder, int | None] = {}  # of long containers, as the loop began
 
     def _variables(self) -> Iterator[tuple[Holder, Hashable, Any]]:
+        """Yields the namespace, name and value of each of the script's variables."""
         for holder in self._census.find(()).children.values():
             if holder.is_namespace:
                 yield from ((holder, *pair) for pair in holder.members().items())
@@ -78,15 +85,18 @@ class FoundState:
         """Takes the census, and marks what has changed since the script's first loop."""
         self._census.update()
         self._checksums = {each: _checksum(each) for each in self._partly_entered()}
+
         is_first = not self._first_variables
         for holder, key, value in self._variables():
             inside = self._census.holders.get(id(value)) if type(value) in (list, dict) else None
             members = inside.members() if inside else {}
+            # Ids stand for objects, which this record must not keep alive.
             entries = {k: v if type(v) in ATOMS else id(v) for k, v in members.items()}
             place = holder.path(), key
             if is_first:
                 self._first_variables[place] = id(value), _stamp(value), entries
                 continue
+
             first_id, first_stamp, first_entries = self._first_variables.get(place, (0, 0, {}))
             if inside and first_id == id(value):  # It may collect the results of skipped stages.
                 new = different_entries(first_entries, entries)
@@ -95,12 +105,16 @@ class FoundState:
                     inside.changes = dict.fromkeys(keys, Change.STATE)
             elif first_stamp != _stamp(value):
                 holder.changes[key] = Change.REBUILT
+
         for path, changes in self._earlier_changes.items():
             with contextlib.suppress(KeyError):
                 self._census.find(path).changes |= changes
 
     def enter_inner_loop(self) -> None:
-        """A restarted worker repeats the code since the top of the enclosing loop."""
+        """Marks the variables that were assigned since the top of the enclosing loop as rebuilt.
+
+        A restarted worker repeats that code. A changed number is still saved, since it may build on
+        the iterations that the worker skips."""
         known = set(self._census.find(()).children.values())
         places = self._census.update(is_thorough=False)
         places += ((holder, key) for holder, key, _ in self._variables() if holder not in known)
@@ -110,19 +124,23 @@ class FoundState:
                 holder.changes[key] = Change.REBUILT
 
     def leave_outermost_loop(self) -> None:
-        """Later checkpoints must hold this loop's changes too, since a restart skips it."""
+        """Carries this loop's changes over to later checkpoints, since a restart will skip it."""
         self._checksums.clear()
         self._earlier_changes = collections.defaultdict(dict)
         for _, path, key, _ in self.save().values:
-            changes = self._census.find(path).changes if key == WHOLE else {key: Change.STATE}
-            self._earlier_changes[path] |= changes
+            if key == WHOLE:
+                self._earlier_changes[path] |= self._census.find(path).changes
+            else:
+                self._earlier_changes[path][key] = Change.STATE
 
     def save(self) -> Found:
-        """Returns the changes up to the census's last update."""
+        """Returns the changes up to the census's last update.
+
+        Raises Refusal if a parameter changes that is neither kept nor small enough to save."""
         packer = Packer(self._census, _SAVED_BYTES_MAX, Holder.is_original)
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
         packed = {}
-        with_objects = set()
+        with_objects = set()  # the holders of a changed entry that is not data
         private = set()  # the scopes of credentials
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
@@ -147,9 +165,10 @@ class FoundState:
                 if not error.is_harmless:
                     found.lost.append(name)
 
+        # Whether a value is safe to restore depends on what was lost beside it.
         for (holder, key), value in packed.items():
-            # A flag may say that this process has set up something that is not saved.
             entry = holder.name(key), holder.path(), key
+            # A flag may say that this process has set up something that is not saved.
             is_doubtful = holder.is_namespace or found.lost or holder in with_objects
             if holder.scope() in private:
                 # With a token's time of expiry, a restart would not fetch a new token.
@@ -161,13 +180,16 @@ class FoundState:
         return found
 
     def _unkept_changes(self) -> Iterator[tuple[Holder, Hashable, Any]]:
+        """Yields the holder, key and value of each change that the registry does not save."""
         kept = self._kept_objects()
         modules = set(map(id, self._registry.modules()))
         for holder in self._census.holders.values():
+            # A holder that is not original is saved as a part of the entry that leads to it.
             if not holder.changes or not holder.is_original() or memory_of(holder.value) in kept:
                 continue
             is_whole = type(holder) is Elements and WHOLE in holder.changes
-            for key in [WHOLE] if is_whole else holder.changes:
+            keys = [WHOLE] if is_whole else holder.changes
+            for key in keys:
                 value = holder.value if type(holder) in (Array, Cursor) else holder.get(key)
                 is_kept = memory_of(value) in kept and not holder.is_namespace
                 if id(holder.value) in modules:  # The registry has its numbers.
@@ -189,10 +211,10 @@ class FoundState:
             elif holder:
                 found.add(number)  # Its `state_dict` is taken to be complete.
                 pending += holder.members().values()
+
+        # The containers within a saved object are saved with it.
         for value in pending:
-            is_part = dataclasses.is_dataclass(type(value)) or isinstance(
-                value, (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
-            )
+            is_part = dataclasses.is_dataclass(type(value)) or isinstance(value, _CONTAINERS)
             if not is_part or memory_of(value) in found:
                 continue
             found.add(memory_of(value))
@@ -211,6 +233,8 @@ class FoundState:
         inside = self._census.inside(within)
         unpacker = Unpacker(self._census)
         failed = list(found.lost)
+
+        # All values are unpacked before any is assigned, since they may refer to objects by path.
         values = []
         for name, path, key, packed in found.values:
             try:
@@ -222,6 +246,7 @@ class FoundState:
                 values.append((name, holder, key, unpacker.entry(holder, packed)))
             except KeyError:
                 failed.append(name)
+
         for name, holder, key, value in values:
             try:
                 if id(value) in self._census.holders or not _is_equal(holder, key, value):
@@ -229,6 +254,7 @@ class FoundState:
             except Exception:
                 failed.append(name)  # An edited script has another kind of object there.
 
+        # The restored values belong in this worker's own checkpoints too.
         self._census.update()
         for _, holder, key, _ in values:
             holder.changes[key] = Change.STATE
@@ -240,16 +266,15 @@ class FoundState:
         return failed
 
     def _partly_entered(self) -> Iterator[Holder]:
+        """Yields the seemingly unchanged containers of which the census has entered only a part."""
         for each in self._census.holders.values():
-            if (
-                each.size() > MEMBERS_MAX
-                and each.children
-                and not (each.changes or each.is_dormant)
-            ):
+            is_partial = each.size() > MEMBERS_MAX and each.children
+            if is_partial and not (each.changes or each.is_dormant):
                 yield each
 
     def cut_short(self) -> list[str]:
         """Returns the names of the containers in which the census may have missed a change."""
+        # If the census is full, its last holder shows where the walk has stopped.
         doubtful = list(self._census.holders.values())[HOLDERS_MAX - 1 :]
         for holder in self._partly_entered():
             first = self._checksums.get(holder)
@@ -259,7 +284,7 @@ class FoundState:
 
 
 def _checksum(holder: Holder) -> int | None:
-    """Tells this process whether anything in a data set has changed, but not what.
+    """Returns a checksum of all entries of a long container, valid within this process.
 
     Returns None if that takes too long, or if the entries are not plain data."""
 
@@ -280,7 +305,9 @@ def _checksum(holder: Holder) -> int | None:
 
 
 def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:
-    """An equal value stays in place, since a running generator may refer to it."""
+    """Whether an entry equals `value` already.
+
+    It then stays in place, since a running generator may refer to it."""
     present = holder.get(key)
     if not isinstance(holder, Table) or type(present) is not type(value):
         return False
@@ -295,13 +322,15 @@ def _stamp(value: Any) -> int:
     if type(value) in _NUMERIC + ATOMS:
         return 0 if is_clock(value) else stamp(value)
     parts = getattr(value, "__dict__", {}) if is_user_object(value) else value
-    parts = list(parts.values()) if type(parts) is dict else parts
+    if type(parts) is dict:
+        parts = list(parts.values())
     if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
         return digest(type(value).__name__)
-    return digest([len(parts), *(_stamp(x) for x in parts[:LONG] if type(x) in _NUMERIC)])
+    numbers = [_stamp(part) for part in parts[:LONG] if type(part) in _NUMERIC]
+    return digest([len(parts), *numbers])
 
 
-def is_clock(value: Any) -> bool:
+def is_clock(value: object) -> bool:
     """Whether it is a time within this process's life, as scripts take to measure their speed."""
     if type(value) is int and 1e10 < value < 1e19:  # nanoseconds
         value /= 1e9

@@ -89,11 +89,11 @@ class Holder:
         """Returns the number of entries of a container, and 0 for anything else."""
         return 0
 
-    def get(self, key: Any) -> Any:
+    def get(self, key: Hashable) -> Any:
         """Returns a recorded entry, or MISSING."""
         return self.recorded.get(key, MISSING)
 
-    def assign(self, key: Any, value: Any) -> None:
+    def assign(self, key: Hashable, value: object) -> None:
         """Changes the object, but not the record. MISSING deletes the entry."""
         raise TypeError("it cannot be written")
 
@@ -134,6 +134,7 @@ class Holder:
 
 
 def are_identical(left: Collection[object], right: Collection[object]) -> bool:
+    """Whether both hold the very same objects, in the same order."""
     return len(left) == len(right) and all(map(operator.is_, left, right))
 
 
@@ -142,7 +143,9 @@ def different_entries(old: Entries, new: Entries) -> Entries:
     found = {key: MISSING for key in old if key not in new}
     for key, value in new.items():
         before = old.get(key, MISSING)
-        if before is not value and not (type(before) is type(value) in ATOMS and before == value):
+        if before is value:
+            continue
+        if not (type(before) is type(value) in ATOMS and before == value):
             found[key] = value
     return found
 
@@ -151,6 +154,7 @@ class Table(Holder):
     """A dict."""
 
     def read(self) -> Entries:
+        """Returns a shallow copy of the present entries."""
         return dict(dict.items(self.value))
 
     def record(self) -> None:
@@ -176,7 +180,8 @@ class Table(Holder):
     def size(self) -> int:
         return 0 if self.has_attributes else len(self.recorded)
 
-    def assign(self, key: Any, value: Any) -> None:
+    def assign(self, key: Hashable, value: object) -> None:
+        # A subclass's own methods might have effects, but an OrderedDict must track its order.
         base: Any = dict
         if isinstance(self.value, collections.OrderedDict):
             base = collections.OrderedDict
@@ -195,11 +200,12 @@ class Attributes(Table):
         super().__init__(value, is_dormant)
         self._slots = slots_of(type(value))
         self._variables: Entries = {}
-        self.is_namespace = type(value) is dict
-        with contextlib.suppress(AttributeError, TypeError):
-            self._variables = (
-                value if self.is_namespace else object.__getattribute__(value, "__dict__")
-            )
+        self.is_namespace = type(value) is dict  # the globals of a module
+        if self.is_namespace:
+            self._variables = value
+        else:
+            with contextlib.suppress(AttributeError, TypeError):
+                self._variables = object.__getattribute__(value, "__dict__")
 
         if not self._slots:
             self.view = self._variables.values()
@@ -222,6 +228,7 @@ class Attributes(Table):
         return self._watched(self.recorded) | _implied_by(self.value)
 
     def _watched(self, entries: Entries) -> Entries:
+        """Leaves out the bookkeeping of Python, of torch.nn.Module and of Tesón."""
         internals = _MODULE_INTERNALS if issubclass(type(self.value), Module) else ()
         return {
             name: value
@@ -229,7 +236,7 @@ class Attributes(Table):
             if name not in internals and not str(name).startswith(("__", "_teson"))
         }
 
-    def assign(self, key: Any, value: Any) -> None:
+    def assign(self, key: Any, value: object) -> None:
         is_class = issubclass(type(self.value), type)
         if is_class or key in self._slots:
             base: Any = type if is_class else object
@@ -253,7 +260,7 @@ class Locals(Table):
     def has_changed(self, is_thorough: bool) -> bool:
         return bool(self.differences())
 
-    def assign(self, key: Any, value: Any) -> None:
+    def assign(self, key: Any, value: object) -> None:
         if value is not MISSING:
             Variable(key, None, self.value, key).assign(value)
 
@@ -282,13 +289,14 @@ class Elements(Holder):
         old = self._elements
         new = list(self.value)
         if isinstance(self.value, list) and len(old) == len(new):
-            indices = list(itertools.compress(itertools.count(), map(operator.is_not, old, new)))
+            is_replaced = map(operator.is_not, old, new)
+            indices = list(itertools.compress(itertools.count(), is_replaced))
             if len(indices) <= MEMBERS_MAX:
                 return {index: new[index] for index in indices}
         # What has been added is shown after all the old elements, as in a list.
         if isinstance(self.value, set) and self.value.issuperset(old):
             new = old + list(self.value.difference(old))
-        elif getattr(self.value, "maxlen", None) == len(new):
+        elif getattr(self.value, "maxlen", None) == len(new):  # A full deque drops its oldest.
             starts = range(len(old) + 1)
             dropped = next(n for n in starts if all(map(operator.is_, old[n:], new)))
             new = old[:dropped] + new
@@ -297,7 +305,8 @@ class Elements(Holder):
     def members(self) -> Entries:
         if isinstance(self.value, set):  # Its order differs between processes.
             return {}
-        return dict(enumerate(self._elements[: LONG if self.size() > MEMBERS_MAX else None]))
+        count = LONG if self.size() > MEMBERS_MAX else None
+        return dict(enumerate(self._elements[:count]))
 
     def size(self) -> int:
         return len(self._elements)
@@ -333,6 +342,7 @@ class Array(Holder):
         return is_plain and not self.is_dormant and self.value.nbytes <= _COPIED_BYTES_MAX
 
     def _quick_mark(self) -> object:
+        """Returns a value that most writes change, except in large arrays and inference tensors."""
         if type(self.value) is ShardedTensor:
             return self.value.backing.version
         if type(self.value) is numpy.ndarray:
@@ -340,6 +350,7 @@ class Array(Holder):
         return self.value.is_inference() or self.value._version
 
     def _read_elements(self) -> int:
+        """Returns a digest of the elements or of a sample of them, and 0 for a dormant tensor."""
         if type(self.value) is not numpy.ndarray:
             return 0 if self.is_dormant else stamp(self.value)
         if self.value.nbytes > (_COPIED_BYTES_MAX if self.changes else _HASHED_BYTES_MAX):
@@ -363,12 +374,13 @@ class Array(Holder):
             value = value.copy() if type(value) is numpy.ndarray else value.detach().clone()
         return {WHOLE: value}
 
-    def assign(self, key: Any, value: Any) -> None:
+    def assign(self, key: Hashable, value: Any) -> None:
         if value is MISSING or value is self.value:
             return
         if type(self.value) is numpy.ndarray:
             self.value[...] = value
         elif self.value.shape != value.shape or 0 in self.value.stride():
+            # Its memory has another size, or is that of an expanded tensor.
             self.value.data = value.clone()
         else:
             with torch.inference_mode(self.value.is_inference()):
@@ -388,7 +400,7 @@ class RandomGenerator(Holder):
     def differences(self) -> Entries:
         return {WHOLE: state_of(self.value)}
 
-    def assign(self, key: Any, value: Any) -> None:
+    def assign(self, key: Hashable, value: object) -> None:
         load_state(self.value, value)
 
 
@@ -463,6 +475,7 @@ def kind_of(value: Any) -> type[Holder]:
 
 
 def slots_of(cls: type) -> dict[str, Any]:
+    """Returns the descriptors of the attributes that instances hold outside their `__dict__`."""
     if cls is types.CellType:
         return {"cell_contents": vars(cls)["cell_contents"]}
     bases = (vars(base) for base in cls.__mro__ if "__slots__" in vars(base))

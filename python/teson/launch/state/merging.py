@@ -1,6 +1,7 @@
-"""Ways to combine what several items have made of one value, each starting from the `old` one.
+"""Rules that merge the changes which several items, such as microbatches, make to one value.
 
-No rule is assumed for a variable. step/side_effects.py finds those that give one process's result.
+Each item starts from the same `old` value. No rule is assumed for a variable: step/side_effects.py
+finds those that give the result of a single process.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _ROUNDINGS = 64  # by which a sum of differences may miss a running sum
 _TOLERANCE_MAX = 0.02
 
 
-def _choose(condition: Any, first: Any, second: Any) -> Any:
+def _choose(condition: object, first: Any, second: Any) -> Any:
+    """Works like `where`, for tensors, arrays and scalars."""
     if isinstance(condition, torch.Tensor):
         return torch.where(condition, first, second)
     if isinstance(condition, numpy.ndarray):
@@ -31,15 +33,20 @@ def _choose(condition: Any, first: Any, second: Any) -> Any:
 
 
 def _add(old: Any, merged: Any, new: Any) -> Any:
+    """Adds to `merged` what an item has added to `old`. Lists grow, and dicts are summed by key."""
     if isinstance(new, dict):
         before = old if isinstance(old, dict) else {}
         total = merged.copy()
         for key, item in new.items():
-            total[key] = _add(before.get(key), merged[key], item) if key in merged else item
+            if key in merged:
+                total[key] = _add(before.get(key), merged[key], item)
+            else:
+                total[key] = item
         return total
     if old is MISSING or old is None:
         return merged + new
-    return merged + (new[len(old) :] if isinstance(old, list) else new - old)
+    added = new[len(old) :] if isinstance(old, list) else new - old
+    return merged + added
 
 
 # Each takes the old value, the result so far, and the next item's value. The names are stored.
@@ -54,8 +61,10 @@ RULES: dict[str, Callable[[Any, Any, Any], Any]] = {
 }
 
 
-def predictions(rules: Iterable[str], old: Any, by_item: list[Any]) -> dict[str, Any]:
-    """Returns the result of each rule that applies. An item that has changed nothing has `old`."""
+def predictions(rules: Iterable[str], old: object, by_item: list[Any]) -> dict[str, Any]:
+    """Returns the merged value under each of the `rules` that can handle these types.
+
+    `by_item` has the value that each item has left, which is `old` itself if it changed nothing."""
     changed = [each for each in by_item if each is not old] or [old]
     found = {}
     for name in rules:
@@ -75,11 +84,13 @@ def are_close(left: Any, right: Any) -> bool:
     if isinstance(left, float):
         return math.isclose(left, right) or repr(left) == repr(right)
     if isinstance(left, _ARRAYS):
-        left, right = (torch.as_tensor(each).detach() for each in (left, right))
+        left = torch.as_tensor(left).detach()
+        right = torch.as_tensor(right).detach()
         is_alike = (left.shape, left.dtype) == (right.shape, right.dtype)
         if not (is_alike and left.is_floating_point() and left.numel()):
             return digest(left) == digest(right)
         tolerance = min(_ROUNDINGS * torch.finfo(left.dtype).eps, _TOLERANCE_MAX)
+        # An element near zero may be the sum of large terms, so the largest sets the scale.
         scale = float(right.nan_to_num(0, 0, 0).abs().max())
         return torch.allclose(left, right, rtol=0, atol=tolerance * scale, equal_nan=True)
     if isinstance(left, (list, tuple)):

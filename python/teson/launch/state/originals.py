@@ -22,12 +22,12 @@ class OriginalTensors:
     def __init__(self) -> None:
         self._tensors: dict[_Path, weakref.ref[Any]] = {}
 
-    def note(self, state: Any) -> None:
+    def note(self, state: object) -> None:
         """Remembers the first tensor that each place of `state` has had."""
         for path, tensor in _tensors_in(state):
             self._tensors.setdefault(path, weakref.ref(tensor))
 
-    def locate(self, state: Any) -> dict[_Path, _Path]:
+    def locate(self, state: object) -> dict[_Path, _Path]:
         """Returns, for each place that holds an original tensor, where that was at first."""
         first = {id(reference()): path for path, reference in self._tensors.items()}
         return {path: first[id(each)] for path, each in _tensors_in(state) if id(each) in first}
@@ -46,6 +46,7 @@ class OriginalTensors:
 
 
 def _filled(original: Any, saved: Any) -> Any:
+    """Copies `saved` into `original` and returns that, or returns `saved` if it does not fit."""
     if original is None or (original.shape, original.dtype) != (saved.shape, saved.dtype):
         return saved
     if isinstance(original, numpy.ndarray):
@@ -59,9 +60,11 @@ def _filled(original: Any, saved: Any) -> Any:
 
 
 def _tensors_in(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
+    """Yields each tensor and array in nested containers, with the keys that lead to it."""
     if isinstance(value, (torch.Tensor, numpy.ndarray)):
         yield path, value
     elif len(path) < _DEPTH_MAX and (isinstance(value, dict) or type(value) in (list, tuple)):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        entries = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, item in entries:
             if type(item) not in (int, float, str):
                 yield from _tensors_in(item, (*path, key))

@@ -62,6 +62,7 @@ class NotData(Exception):
     def __init__(self, part: object) -> None:
         is_code = callable(part) and not hasattr(part, "state_dict")
         is_setup = is_code and is_declared(part, compat.SETS_ITSELF_UP)
+        # The loss of a harmless part needs no warning, since a new worker makes its own.
         self.is_harmless = is_setup or is_unwatched(part) or type(part) is types.ModuleType
 
 
@@ -82,20 +83,24 @@ class Packer:
         self._is_record = functools.cache(functools.partial(_is_record, census))
         self._bytes_left = bytes_max
         self._is_shared = is_shared
-        self._numbers: dict[int, int] = {}
+        self._numbers: dict[int, int] = {}  # by the id of each packed object
 
     def entry(self, holder: Holder, key: Hashable, value: Any) -> Packed:
         """Packs a value for a holder's key. Raises NotData or TooLarge."""
+        # The receiver can neither set an iterator nor follow a path with objects as keys.
         if type(holder) is Cursor or leaves_of((holder.path(), key)):
             raise NotData(value)
         bytes_left = self._bytes_left
         try:
             if type(holder) is Array:
                 return "leaf", None, self._leaf(value)
+
+            # Of a list that has only grown, the new elements are enough.
             old = holder.get(key)
             is_longer = type(holder) is Elements and key == WHOLE and len(value) > len(old)
             if is_longer and all(map(operator.is_, old, value)):
                 return "appended", None, self._pack(value[len(old) :], is_temporary=True)
+
             packed = self._pack(value)
             # A kept object's own entries are saved and compared in any case.
             is_kept = len(holder.path()) == 1 and not holder.is_namespace
@@ -103,11 +108,15 @@ class Packer:
                 raise Credential(value)
             return packed
         except (NotData, TooLarge, RecursionError) as error:
-            self._bytes_left = bytes_left
-            raise NotData(value) if isinstance(error, RecursionError) else error from None
+            self._bytes_left = bytes_left  # A value that is not sent costs nothing.
+            if isinstance(error, RecursionError):  # The value contains itself, or is too deep.
+                raise NotData(value) from None
+            raise error from None
 
     def _has_credential(self, value: Any) -> bool:
-        """Lists, sets and the keys of dicts are not searched, since they hold samples and IDs."""
+        """Whether a value that was just packed holds a string that looks like a token or key.
+
+        Lists, sets and the keys of dicts are not searched, since they hold samples and IDs."""
         if type(value) in (str, bytes):
             text = os.fsdecode(value)
             folder = os.path.dirname(text).rstrip("/")
@@ -115,7 +124,9 @@ class Packer:
         if id(value) not in self._numbers:  # It is a number, or is sent as its path.
             return False
         parts = value if isinstance(value, (dict, tuple)) else getattr(value, "__dict__", ())
-        return any(map(self._has_credential, parts.values() if isinstance(parts, dict) else parts))
+        if isinstance(parts, dict):
+            parts = parts.values()
+        return any(map(self._has_credential, parts))
 
     def _spend(self, size: int) -> None:
         self._bytes_left -= size
@@ -123,6 +134,7 @@ class Packer:
             raise TooLarge
 
     def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
+        """Packs recursively. A temporary value gets no number, since its id may be reused."""
         cls: Any = type(value)
         if cls in ATOMS:
             return value
@@ -155,6 +167,9 @@ class Packer:
         return "leaf", number, self._leaf(value, may_be_trained=False)
 
     def _leaf(self, value: Any, may_be_trained: bool = True) -> Any:
+        """Returns a tensor, array or scalar to send as it is. Raises NotData or TooLarge.
+
+        A Parameter is accepted only with `may_be_trained`, since it arrives as a plain tensor."""
         cls = type(value)
         if cls is ShardedTensor:
             raise TooLarge
@@ -177,7 +192,9 @@ class Unpacker:
         self._made: dict[int, object] = {}
 
     def entry(self, holder: Holder, packed: Packed) -> Any:
-        """Raises KeyError if the value refers to an object that this worker lacks."""
+        """Returns the value that `Packer.entry` has packed for this holder.
+
+        Raises KeyError if the value refers to an object that this worker lacks."""
         if type(packed) is tuple and packed[0] == "appended":
             return holder.get(WHOLE) + self._unpack(packed[2])
         return self._unpack(packed)
@@ -190,6 +207,7 @@ class Unpacker:
         return value if number is None else self._made.setdefault(number, value)
 
     def _build(self, kind: str, head: Any = MISSING, body: Any = None, *options: Any) -> Any:
+        """Makes an object from the parts that `Packer._pack` returns for its `kind`."""
         if kind == "device":
             return torch.device(head)
         if kind == "class":
@@ -215,15 +233,19 @@ class Unpacker:
             instance: object = cls.__new__(cls)  # type: ignore[call-overload]
             vars(instance).update(self._unpack(body))
             return instance
-        return head
+        return head  # a leaf, or MISSING
 
 
 def _named(module: str, name: str) -> Any:
+    """Returns a global variable of a module that is imported already, or None."""
     return getattr(sys.modules.get(module), "__dict__", {}).get(name)
 
 
 def _is_record(census: Census, cls: Any) -> bool:
-    """Whether such an object is only its attributes, and is data that this script may hold."""
+    """Whether instances of `cls` may be sent as their attributes.
+
+    They must have no other state, and no code that runs when they are restored, called or freed.
+    The class must be the script's own, a dataclass, or one that the census has met."""
     if cls is types.SimpleNamespace:
         return True
     has_more = slots_of(cls) or hasattr(cls, "__del__") or hasattr(cls, "__setstate__")

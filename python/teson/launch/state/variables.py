@@ -26,7 +26,8 @@ class Variable(NamedTuple):
 
     path: str  # as the user would write it
     value: Any  # when it was found
-    owner: Any = None  # For an element of a tuple, that tuple's Variable; None: it is fixed.
+    # The owner of a tuple's element is that tuple's Variable. Without one, it cannot be assigned.
+    owner: Any = None
     key: Any = None
 
     def read(self) -> Any:
@@ -40,7 +41,7 @@ class Variable(NamedTuple):
                 return self.owner.read()[self.key]
             return self.value if self.owner is None else self.owner[self.key]
 
-    def assign(self, value: Any) -> None:
+    def assign(self, value: object) -> None:
         """Rebinds the place."""
         if isinstance(self.owner, types.CellType):
             self.owner.cell_contents = value
@@ -91,39 +92,49 @@ def walk(
     roots = list(roots)
     excluded = set(excluded)
     entered = set()
+    # A function's globals are often roots too, and need no second path.
     known = {(each.key, id(each.value)) for each in roots}
     pending = collections.deque(roots)
-    while pending and (limit := limit - 1) >= 0:
+    while pending and limit > 0:
+        limit -= 1
         variable = pending.popleft()
-        path, value = variable[:2]
+        value = variable.value
         if type(value) in ATOMS:
             yield variable
-        elif id(value) not in excluded:
-            yield variable
-            if id(value) not in entered:
-                entered.add(id(value))
-                pending += _members(variable, opens)
-                if enters_code:
-                    pending += (
-                        v for v in _referents(path, value) if (v.key, id(v.value)) not in known
-                    )
+            continue
+        if id(value) in excluded:
+            continue
+        yield variable
+
+        if id(value) not in entered:
+            entered.add(id(value))
+            pending += _members(variable, opens)
+            if enters_code:
+                referents = _referents(variable.path, value)
+                pending += (each for each in referents if (each.key, id(each.value)) not in known)
 
 
-def uses_of(value: Any, limit: int) -> tuple[set[int], set[str]]:
-    """Returns the ids of what a generator or an object of the script's may use when it runs, and
-    the names in its code."""
+def uses_of(value: object, limit: int) -> tuple[set[int], set[str]]:
+    """Returns what a generator or an iterable object of the script's may use when it runs.
+
+    That is the ids of the objects that it can reach, and the names of the global and enclosing
+    variables that its code reads."""
+    # `walk` follows neither a generator's globals nor an object's methods, so they become roots.
     roots = [Variable("", value)]
     for each in [v.value for v in walk(roots, limit)]:
         if type(each) is types.GeneratorType and each.gi_frame:
-            roots += (Variable("", each.gi_frame.f_globals.get(n)) for n in each.gi_code.co_names)
+            names = each.gi_code.co_names
+            roots += (Variable("", each.gi_frame.f_globals.get(name)) for name in names)
         elif is_user_object(each):
             roots += (Variable("", getattr(type(each), n, None)) for n in ("__iter__", "__next__"))
     found = [v.value for v in walk(roots, limit)]
+
     codes = [x.gi_code for x in found if type(x) is types.GeneratorType]
     codes += [x.__code__ for x in found if type(x) is types.FunctionType]
     reads = (op for code in codes if is_user_file(code.co_filename) for op in dis.Bytecode(code))
-    names = {op.argval for op in reads if op.opname == "LOAD_GLOBAL"}
-    return set(map(id, found)), names.union(*(code.co_freevars for code in codes))
+    global_names = {op.argval for op in reads if op.opname == "LOAD_GLOBAL"}
+    free_names = {name for code in codes for name in code.co_freevars}
+    return set(map(id, found)), global_names | free_names
 
 
 def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Variable]:
@@ -135,8 +146,13 @@ def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Varia
             if type(key) in ATOMS:
                 yield Variable(f"{path}[{key!r}]", item, value, key)
     elif type(value) in (list, tuple):
-        owner = value if type(value) is list else None if variable.owner is None else variable
+        owner: object = None
+        if type(value) is list:
+            owner = value
+        elif variable.owner is not None:
+            owner = variable
         for key, item in enumerate(value[:_ELEMENTS_MAX]):
+            # A list of one number is a common way to write a mutable counter.
             if len(value) == 1 or type(item) not in ATOMS:
                 yield Variable(f"{path}[{key}]", item, owner, key)
     elif type(value).__dictoffset__ and not issubclass(type(value), (type, types.ModuleType)):
@@ -149,7 +165,8 @@ def _referents(path: str, value: Any) -> Iterator[Variable]:
     cls = type(value)
     if cls is types.FunctionType and is_user_file(value.__code__.co_filename):
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or ()):
-            yield Variable(f"{path}.{name}", Variable("", None, cell).read(), cell, name)
+            contents = Variable("", None, owner=cell).read()  # The cell may be empty.
+            yield Variable(f"{path}.{name}", contents, cell, name)
         used = {n: value.__globals__[n] for n in value.__code__.co_names if n in value.__globals__}
         yield from _named(path, used, value.__globals__)
         yield from _named(path, vars(value), vars(value))
@@ -164,6 +181,10 @@ def _referents(path: str, value: Any) -> Iterator[Variable]:
         yield Variable(f"{path}.args", (value.func, value.keywords, *value.args))
 
 
-def _named(path: str, values: Any, owner: Any) -> list[Variable]:
-    pairs = (pair for pair in list(values.items()) if not str(pair[0]).startswith(("__", "_teson")))
-    return [Variable(f"{path}.{name}", value, owner, name) for name, value in pairs]
+def _named(path: str, values: dict[str, object], owner: object) -> list[Variable]:
+    """Returns a Variable for each of the `values`, except for Python's and Tesón's own."""
+    return [
+        Variable(f"{path}.{name}", value, owner, name)
+        for name, value in list(values.items())
+        if not str(name).startswith(("__", "_teson"))
+    ]

@@ -20,7 +20,9 @@ _RESULT_BYTES_MAX = 256 << 10
 
 
 class LoopScope:
-    """`place` names the loop in messages. Without a `frame`, it has no variables."""
+    """Reads a loop's variables, and passes its results on to workers that skip it.
+
+    `place` names the loop in messages. Without a `frame`, it has no variables."""
 
     def __init__(self, place: str, frame: FrameType | None, source: LoopSource | None = None):
         self.place = place
@@ -35,12 +37,14 @@ class LoopScope:
         return {each.path: each for each in found if each.path in self.source.results}
 
     def variables(self) -> list[Variable]:
-        """Returns them with their present values."""
+        """Returns the variables of the loop's frame and its callers, with their present values."""
         return frame_variables(self.frame) if self.frame else []
 
     def save_results(self, kept: list[Any]) -> dict[str, bytes]:
-        """Returns the small values that the finished loop leaves to the code after it. A flag is
-        none of them, since it may stand for something that only this process has set up."""
+        """Serializes the small values that the finished loop leaves to the code after it.
+
+        The `kept` objects are left out. So are flags, which may stand for something that only this
+        process has set up."""
         results = {}
         for name, value, *_ in self._results().values():
             if type(value) is bool or id(value) in map(id, kept):
@@ -54,9 +58,10 @@ class LoopScope:
         return results
 
     def load_results(self, results: dict[str, bytes], device: torch.device) -> None:
-        """Gives them to a worker that skips the loop."""
+        """Assigns the values from `save_results`, on a worker that skips the loop."""
         present = self._results()
         for name, data in results.items():
             variable = present.get(name) or Variable(name, None, self.frame, name)
-            value = self._originals.fill(*from_bytes(data, device))[name]
+            saved, places = from_bytes(data, device)
+            value = self._originals.fill(saved, places)[name]
             variable.assign(restore(variable.value, value))

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
 from teson.launch import Refusal
-from teson.launch.data.sources import skipping
+from teson.launch.data.pipeline import are_equal
+from teson.launch.data.sources import RandomState, skipping
 from teson.launch.runtime import randomness
 from teson.launch.runtime.process import CHECKED_EPOCH_STEPS
 from teson.launch.state.registry import GENERATORS, StateRegistry, load_state, state_of
@@ -20,7 +21,7 @@ from .surroundings import Surroundings
 
 T = TypeVar("T")
 _RANDOM_STATES_MAX = 32
-_FIXED = (range, list, tuple)
+_FIXED = (range, list, tuple)  # These can be sliced, and draw no random numbers.
 
 
 @dataclasses.dataclass
@@ -48,39 +49,50 @@ class LoopFrame:
         self.counts[int(kind)] = self.counts.get(kind, 0) + 1
         self.logged_bytes += sum(map(len, values))
 
-    def log_exit(self, loop: int, random_state: Any, results: dict[str, bytes]) -> None:
+    def log_exit(self, loop: int, random_state: RandomState, results: dict[str, bytes]) -> None:
         """Records what an inner loop has left. Only the latest ones keep their random state."""
         self.exits[loop] = random_state, results
         self.logged_bytes += sum(map(len, results.values()))
         if earlier := self.exits.get(loop - _RANDOM_STATES_MAX):
-            self.exits[loop - _RANDOM_STATES_MAX] = None, earlier[1]
+            _, earlier_results = earlier
+            self.exits[loop - _RANDOM_STATES_MAX] = None, earlier_results
 
 
 class _RandomStream:
+    """The global random state as a loop's iterable sees it, apart from the draws of the body."""
+
     def __init__(self, state: randomness.State) -> None:
         self._state = state
         self._unused = [digest(part) for part in state]  # until the iterable draws from it
 
     def next(self, values: Iterator[T]) -> T | None:
+        """Returns the next of the `values`, drawn with this stream, or None at their end."""
         body = randomness.get_state()
         randomness.set_state(self._state)
         value = next(values, None)
+        before = self._state
         self._state = randomness.get_state()
         randomness.set_state(body)
+        if are_equal(before, self._state):
+            return value
         # Only what it has drawn from seeds the body: the script may have left the rest unseeded.
-        if drawn := [new for old, new in zip(self._unused, map(digest, self._state)) if old != new]:
+        drawn = [new for old, new in zip(self._unused, map(digest, self._state)) if old != new]
+        if drawn:
             randomness.seed(*drawn)
             self._unused = []
         return value
 
     def hand_back(self) -> None:
+        """Lets the code after the loop continue this stream, if the iterable has drawn from it."""
         if not self._unused:
             randomness.set_state(self._state)
 
 
 class LoopPosition:
-    """A worker with a `target` replays the script: it skips iterations, and takes the values of
-    the rounds on its way from the target's frames."""
+    """The stack of running loops, with the script itself as its first frame.
+
+    A restarted worker has the saved stack as its `target`. It replays the script up to there: it
+    skips iterations, and takes the values of the rounds on its way from the target's frames."""
 
     def __init__(self, registry: StateRegistry, surroundings: Surroundings) -> None:
         self._registry = registry
@@ -89,12 +101,16 @@ class LoopPosition:
         self.target: list[LoopFrame] | None = None
 
     def replay(self, kind: RoundKind, call: str) -> list[bytes]:
+        """Returns the logged values of the next round. Raises Refusal if that is of another
+        kind."""
         assert self.target is not None
         logged = self.target[len(self.frames) - 1].rounds
         done = len(self.frames[-1].rounds)
-        if done >= len(logged) or logged[done][0] != kind:
-            raise took_another_path(f"it did not reach {call} then")
-        return logged[done][1]
+        if done < len(logged):
+            logged_kind, values = logged[done]
+            if logged_kind == kind:
+                return values
+        raise took_another_path(f"it did not reach {call} then")
 
     def place(self) -> tuple[int, ...]:
         """Returns numbers that name the present stretch of the script alike on all workers."""
@@ -115,9 +131,11 @@ class LoopPosition:
     def loop(
         self, iterable: Iterable[T], scope: LoopScope, at_top: Callable[[T], None]
     ) -> Iterator[T]:
-        """An iterable that draws random numbers, as a shuffling loader does, takes the global
-        stream for itself until the loop ends, and the body gets another. So its values do not
-        depend on the iterations that a new worker skips."""
+        """Yields a loop's values, from the target's iteration on, and calls `at_top` before each.
+
+        An iterable that draws random numbers, as a shuffling loader does, takes the global stream
+        for itself until the loop ends, and the body gets another. So its values do not depend on
+        the iterations that a new worker skips."""
         depth = len(self.frames)
         sources = self._surroundings.sources
         self.frames[-1].loops += 1
@@ -125,9 +143,10 @@ class LoopPosition:
         first = 0
         generators = self._registry.of_type(GENERATORS)
         entry = randomness.get_state(), {name: state_of(each) for name, each in generators.items()}
+
         if self.target:
             goal = self.target[depth]
-            if number < goal.loop:
+            if number < goal.loop:  # This loop had ended before the state was saved.
                 if saved := self.target[depth - 1].exits.get(number):
                     self._surroundings.load_exit(scope, saved)
                 return
@@ -136,26 +155,29 @@ class LoopPosition:
             found_at_entry = goal.sources
             if found_at_entry:
                 sources.restore(scope.variables(), found_at_entry)
-            for name in generators.keys() & entry[1].keys():
-                load_state(generators[name], entry[1][name])
+            _, saved_generators = entry
+            for name in generators.keys() & saved_generators.keys():
+                load_state(generators[name], saved_generators[name])
         else:
             found_at_entry = sources.save(scope.variables())
+
         length = _length(iterable)
         values = _skipping(iterable, first)
         stream = _RandomStream(entry[0])
+        advance = _next_or_none if isinstance(iterable, _FIXED) else stream.next
         try:
-            while (
-                found := next(values, None) if isinstance(iterable, _FIXED) else stream.next(values)
-            ):
+            while found := advance(values):
+                index, value = found
                 if self.target and self.target[depth].top:
                     sources.set_random_state(self.target[depth].top)
-                frame = LoopFrame(number, found[0], length, entry, sources=found_at_entry)
+                frame = LoopFrame(number, index, length, entry, sources=found_at_entry)
                 self.frames[depth:] = [frame]
                 frame.top = sources.random_state()
-                at_top(found[1])
-                yield found[1]
-                # A check must reach the second iteration of the outermost loop.
-                is_enough = scope.has_inner_loops or found[0] + 1 == CHECKED_EPOCH_STEPS
+                at_top(value)
+                yield value
+
+                # `--check` cuts inner loops short, to reach the outermost one's second iteration.
+                is_enough = scope.has_inner_loops or index + 1 == CHECKED_EPOCH_STEPS
                 if CHECKED_EPOCH_STEPS and depth > 1 and is_enough:
                     if self.frames[1].index == 0 and self.frames[1].length != 1:
                         break
@@ -168,10 +190,15 @@ class LoopPosition:
 
 
 def took_another_path(how: str) -> Refusal:
+    """Returns the error for a restart that cannot find its way to the saved position."""
     return Refusal(
         f"the script does not do what it did before its state was saved: {how}. Its course depends "
         "on state that a restart loses, or it or its data has changed; then use --start-anew"
     )
+
+
+def _next_or_none(values: Iterator[T]) -> T | None:
+    return next(values, None)
 
 
 def _length(iterable: Any) -> int | None:

@@ -29,18 +29,24 @@ Observation = dict[str, Any]
 
 
 def _without_effects(result: bytes) -> object:
-    """The form in which an item reports its side effects depends on the number of workers."""
+    """Returns an item's result without side effects, whose form depends on the number of
+    workers."""
     return from_bytes(result, torch.device("cpu"))[0] if _EFFECTS in result else result
 
 
 class Witness:
-    """A *witness* lists digests of what follows a save: each round's items and values, the next
-    step's gradient, and the kept state after its update. This records one, or compares with one.
-    All shards of a replica make the same calls."""
+    """Records a witness after a save, or compares a resumed run with one.
+
+    A *witness* lists digests of what follows a save: each round's items and values, the next step's
+    gradient, and the kept state after its update. All shards of a replica must make the same
+    calls."""
 
     def __init__(
         self, process: Process, arithmetic: str, fingerprint: Callable[[], Digests]
     ) -> None:
+        """`arithmetic` describes the platform, on which the bits of a result depend.
+
+        `fingerprint` returns digests of the kept state."""
         self._process = process
         self._arithmetic = arithmetic
         self._fingerprint = fingerprint
@@ -78,6 +84,7 @@ class Witness:
     def check(self, step: int, of_shards: Callable[[Any], Any]) -> None:
         """Starts to compare with the witness of the checkpoint of `step`, if it has one."""
         self._step = step
+        # All shards follow the first one's file, since their hosts may see different ones.
         arithmetic, expected = json.loads(of_shards(json.dumps(self._read()))[0])
         if not any("the gradient" in each for each in expected):
             self.warnings.append(
@@ -92,6 +99,7 @@ class Witness:
             self.doubt = "cluster.audit_cost is 0"
 
     def _read(self) -> tuple[str, list[Observation]]:
+        """Returns the stored arithmetic and observations, which are empty without a usable file."""
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             found = json.loads(self._path.read_bytes())
             if found["format"] == _FORMAT:
@@ -99,11 +107,15 @@ class Witness:
         return "", []
 
     def skipped_value(self, round_: Round) -> bytes | None:
-        """A rehearsal must not run a `once`. It skips one that has just returned None, as logging
-        does, with the value that this returns."""
+        """Returns the value with which a rehearsal may skip a `once`, or None if it must stop.
+
+        A *rehearsal* computes a step only for its witness, so it must not run a `once`. It may skip
+        one that has just returned None, as logging does."""
         step, value = self._latest.get(round_.claims["call"], (-2, b""))
-        is_recent = step >= self._step - (not self._has_stepped)
-        return value if is_recent and from_bytes(value, torch.device("cpu"))[0] is None else None
+        previous_step = self._step if self._has_stepped else self._step - 1
+        if step >= previous_step and from_bytes(value, torch.device("cpu"))[0] is None:
+            return value
+        return None
 
     def before(self, round_: Round, items: Sequence[int], rehearses: bool) -> None:
         """Observes a round's items, unless the witness ends before this round."""
@@ -127,13 +139,12 @@ class Witness:
 
     def after(self, round_: Round, values: list[bytes], step: int) -> None:
         """Observes a round's values, and remembers those that `skipped_value` may need."""
-        self._latest.pop(round_.claims["call"], None)
-        if (
-            round_.kind == RoundKind.once
-            and len(values[0]) <= _NONE_BYTES_MAX
-            and _EFFECTS not in values[0]
-        ):
-            self._latest[round_.claims["call"]] = step, values[0]
+        call = round_.claims["call"]
+        self._latest.pop(call, None)
+        if round_.kind == RoundKind.once:
+            value = values[0]
+            if len(value) <= _NONE_BYTES_MAX and _EFFECTS not in value:
+                self._latest[call] = step, value
         if self.is_active:
             self._observe({_VALUES: digest(list(map(_without_effects, values)))})
         if round_.steps_left == 0:
@@ -162,6 +173,7 @@ class Witness:
         self._seen.append(found)
         if self._expected is None:
             return
+
         expected = self._expected[len(self._seen) - 1]
         if len(self._seen) == len(self._expected):
             self.close()

@@ -8,13 +8,19 @@ from __future__ import annotations
 
 import functools
 import itertools
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
+from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
-_BLOCKS_MAX = 64  # Each has launches of its own.
-_known: Any = WeakTensorKeyDictionary()
+from teson.launch.compat import Original
+
+if TYPE_CHECKING:
+    from transformers import AttentionInterface
+
+_BLOCKS_MAX = 64  # Each block costs kernel launches of its own.
+_known: Any = WeakTensorKeyDictionary()  # each mask's version and blocks
 
 
 class MaskBlock(NamedTuple):
@@ -26,19 +32,26 @@ class MaskBlock(NamedTuple):
     is_causal: bool
 
 
-def register(functions: Any) -> None:
+def register(functions: AttentionInterface) -> None:
     """Wraps "sdpa" in transformers' AttentionInterface."""
     sdpa = functions["sdpa"]
 
     @functools.wraps(sdpa)
     def attention(
-        module: Any, query: Any, key: Any, value: Any, attention_mask: Any, *rest: Any, **more: Any
+        module: torch.nn.Module,
+        query: Any,
+        key: Any,
+        value: Any,
+        attention_mask: Any,
+        *rest: object,
+        **more: object,
     ) -> Any:
         mask = attention_mask
         if not rest and more.get("position_bias") is None and _would_gain(query, mask):
             if mask not in _known or _known[mask][0] != mask._version:  # Layers share it.
                 _known[mask] = mask._version, _split(mask[:, 0])
-            if blocks := _known[mask][1]:
+            _, blocks = _known[mask]
+            if blocks:
                 attend = functools.partial(sdpa, module, **more)
                 sequences = zip(blocks, query.split(1), key.split(1), value.split(1))
                 return torch.cat([_by_blocks(attend, *each) for each in sequences]), None
@@ -47,7 +60,8 @@ def register(functions: Any) -> None:
     functions.register("sdpa", attention)
 
 
-def _would_gain(query: torch.Tensor, mask: Any) -> bool:
+def _would_gain(query: Tensor, mask: Tensor | None) -> bool:
+    """Whether FlashAttention can run, and the masked kernel would leave part of the GPU idle."""
     if torch.compiler.is_compiling() or mask is None or not query.is_cuda or query.ndim != 4:
         return False
     batch, heads, length, _ = query.shape
@@ -61,10 +75,13 @@ def _would_gain(query: torch.Tensor, mask: Any) -> bool:
     )
 
 
-def _split(mask: torch.Tensor) -> list[list[MaskBlock]]:
-    """Returns each sequence's blocks, or nothing if the mask has another form."""
+def _split(mask: Tensor) -> list[list[MaskBlock]]:
+    """Returns each sequence's blocks, or nothing if the mask cannot be split.
+
+    `mask` has the shape (batch, queries, keys). Each query must attend to one range of keys."""
     length = mask.shape[-1]
-    keys = torch.arange(mask.shape[-1], device=mask.device)
+    keys = torch.arange(length, device=mask.device)
+    # argmax finds the first True. A query without any keys gets the range from 0 to 0.
     begins = mask.byte().argmax(-1, keepdim=True)
     ends = (length - mask.flip(-1).byte().argmax(-1, keepdim=True)) * mask.any(-1, keepdim=True)
     if not torch.equal(mask, (keys >= begins) & (keys < ends)):
@@ -74,27 +91,40 @@ def _split(mask: torch.Tensor) -> list[list[MaskBlock]]:
 
 
 def _blocks_of(ranges: list[list[int]]) -> list[MaskBlock]:
+    """Groups one sequence's queries into blocks, given the range of keys for each query.
+
+    Returns nothing unless the blocks' ranges are equal or disjoint."""
     blocks: list[MaskBlock] = []
     for (begin, end), rows in itertools.groupby(ranges):
         count = len(list(rows))
+        # A causal block starts with one key, and each further query sees one more.
         grows = bool(blocks) and blocks[-1][1:] == (begin, end - 1, True)
+        if grows:
+            blocks.pop()
         if grows or end == begin + 1:
-            blocks[len(blocks) - grows :] = [MaskBlock(end - begin, begin, end, True)]
+            blocks.append(MaskBlock(end - begin, begin, end, is_causal=True))
             count -= 1
         if count:
-            blocks.append(MaskBlock(count, begin, end, False))
+            blocks.append(MaskBlock(count, begin, end, is_causal=False))
+
     spans = sorted({(each.begin, each.end) for each in blocks if each.end})
-    return blocks if spans and all(a[1] <= b[0] for a, b in zip(spans, spans[1:])) else []
+    are_disjoint = all(end <= begin for (_, end), (begin, _) in zip(spans, spans[1:]))
+    return blocks if spans and are_disjoint else []
 
 
 def _by_blocks(
-    attend: Any, blocks: list[MaskBlock], query: Any, key: Any, value: Any
-) -> torch.Tensor:
-    # The backward pass of a slice would fill a whole tensor for each block.
+    attend: Original, blocks: list[MaskBlock], query: Any, key: Any, value: Any
+) -> Tensor:
+    """Computes one sequence's attention, with a call of `attend` for each block.
+
+    The inputs are (1, heads, length, head size), and the result is (1, length, heads, head
+    size)."""
+    # This uses `split`, since the backward pass of each slice would fill a whole tensor.
     cuts = sorted({0, key.shape[2], *(cut for each in blocks for cut in (each.begin, each.end))})
     sizes = [end - begin for begin, end in zip(cuts, cuts[1:])]
     attended = dict(zip(cuts, zip(key.split(sizes, 2), value.split(sizes, 2))))
     queries = query.split([each.queries for each in blocks], 2)
+
     outputs = {
         index: attend(queries[index], *attended[each.begin], None, is_causal=each.is_causal)[0]
         for index, each in enumerate(blocks)

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from teson.launch.runtime import process
+
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
 _EVENT_STEPS = (2, 7)  # before the restart, and after the rejoin
 
 
-def prepare_check(trainer: Any, run_dir: str) -> None:
-    """Also moves `output_dir` into the check's folder, where no real run looks."""
+def prepare_check(trainer: Trainer, run_dir: str) -> None:
+    """Makes the trainer evaluate, save and end an epoch early, if it would ever do so.
+
+    It also moves `output_dir` into the check's folder, where no real run looks."""
     from transformers import TrainerCallback
 
     class CheckCallback(TrainerCallback):  # type: ignore[misc, unused-ignore]
-        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        def on_step_end(
+            self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+        ) -> None:
             if state.global_step in _EVENT_STEPS:
                 control.should_evaluate |= args.eval_strategy != "no"
                 control.should_save |= args.save_strategy != "no"

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import pathlib
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from teson.common.replacing import replacing
 from teson.launch import Refusal, current
 from teson.launch.runtime import process
 
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainingArguments
 
-def starting_point(args: Any, wanted: Any) -> Any:
+
+def starting_point(args: TrainingArguments, wanted: Any) -> Any:
     """Returns the `resume_from_checkpoint` with which this training first began.
 
     A script that looks for its newest checkpoint would otherwise find one of this very run, when
@@ -27,6 +30,7 @@ def starting_point(args: Any, wanted: Any) -> Any:
         wanted = get_last_checkpoint(args.output_dir)  # type: ignore[no-untyped-call]
         if not wanted:
             return True  # for the Trainer's own error
+
     if wanted and not os.path.isdir(wanted):
         raise Refusal(
             f"the training starts from '{wanted}', which is not there; restore it, or name "
@@ -44,7 +48,7 @@ def starting_point(args: Any, wanted: Any) -> Any:
     return wanted or None
 
 
-def check_best_model(trainer: Any, is_final: bool) -> None:
+def check_best_model(trainer: Trainer, is_final: bool) -> None:
     """Raises Refusal if `load_best_model_at_end` would deliver the last model instead."""
     best = trainer.state.best_model_checkpoint
     if not trainer.args.load_best_model_at_end or not best or os.path.isdir(best):

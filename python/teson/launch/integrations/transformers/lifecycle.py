@@ -26,6 +26,7 @@ _UNSUPPORTED = ("deepspeed", "fsdp", "parallelism_config", "auto_find_batch_size
 
 
 def _check_optim(name: str) -> None:
+    """Raises Unsupported if the Trainer's `optim` of this name cannot work on the job."""
     workers = current.runner().workers
     if re.search("lomo|layerwise", name):
         if workers.count == 1 and workers.device.type == "cpu":
@@ -57,7 +58,12 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
             prepare_check(self, process.current.settings["run_dir"])
         scale_batch(self.args, runner.workers.lanes)
 
-    def train(self, resume_from_checkpoint: Any = None, *others: Any, **keywords: Any) -> Any:
+    def train(
+        self, resume_from_checkpoint: str | bool | None = None, *others: object, **keywords: object
+    ) -> Any:
+        """Joins the job and trains, from the saved step if there is one.
+
+        All workers must call it, and all return the leader's TrainOutput."""
         from transformers.trainer_utils import TrainOutput
 
         runner = current.runner()
@@ -70,26 +76,32 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
             _check_optim(getattr(self.args.optim, "value", self.args.optim))
         JobCallbackHandler.adopt(self.callback_handler)
         keep_master_weights(self.args, self.model)
-        for name, value in vars(self.args).items():  # A string may hold the time.
+
+        # A resume compares these settings. Strings are left out, since they may hold the time.
+        for name, value in vars(self.args).items():
             if isinstance(value, (int, float, enum.Enum)) and not name.startswith("_"):
                 settings.current[f"the Trainer's {name}"] = str(value)
+
         run.keep_modules()
         runner.script.join()
         follow_output_dir(self.args, runner.broadcast(os.fspath(self.args.output_dir)))
         settle_batch(self)
+
+        # As a loop of one iteration, a finished training is skipped by a restart.
         for _ in runner.script.loop([None], LoopScope("Trainer.train()", None), only_encloses=True):
             run.begin()
             resume = None if run.saved else starting_point(self.args, resume_from_checkpoint)
             output = super().train(resume, *others, **keywords)
             run.steps.close()
         run.end()
+
         # A worker that enters in a later training has skipped this one.
         own = output and tuple(output), run.history()
         values, state = runner.from_leader(own, name="Trainer.train()")
         self.state.__dict__.update(state)
         return TrainOutput(*values)
 
-    def _finalize_training(self, *arguments: Any, **keywords: Any) -> Any:
+    def _finalize_training(self, *arguments: object, **keywords: object) -> Any:
         """Moves Trainer's deletion of all checkpoints but the best to the leader."""
         best = self.state.best_model_checkpoint
         limit = self.args.save_total_limit
@@ -107,10 +119,11 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
         self.args.save_total_limit = limit
         return output
 
-    def _get_output_dir(self, trial: Any) -> Any:
+    def _get_output_dir(self, trial: object) -> Any:
         return self._teson.staging or super()._get_output_dir(trial)
 
-    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+    def _save_checkpoint(self, model: object, trial: object) -> None:
+        """Writes the Trainer's checkpoint atomically, so that a kill cannot leave half of one."""
         from transformers.trainer_utils import rotate_checkpoints
 
         def write(staging: str) -> None:
@@ -140,15 +153,17 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
         rotate_checkpoints(folder, self.args.save_total_limit, state.best_model_checkpoint, True)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        """torch.save would gather the whole state, which Tesón's checkpoints have in any case."""
+        """Leaves out a sharded optimizer's state, which Tesón's checkpoints have in any case.
+
+        torch.save would gather all of it on one worker."""
         if not current.runner().sharding:
             super()._save_optimizer_and_scheduler(output_dir)
 
-    def _save(self, output_dir: str | None = None, *others: Any, **keywords: Any) -> None:
+    def _save(self, output_dir: str | None = None, *others: object, **keywords: object) -> None:
         save = super()._save
         folder = output_dir or self.args.output_dir
         on_main(files.write_atomically, folder, lambda to: save(to, *others, **keywords))
 
-    def init_hf_repo(self, *arguments: Any, **keywords: Any) -> None:
+    def init_hf_repo(self, *arguments: object, **keywords: object) -> None:
         if not process.CHECKED_EPOCH_STEPS:
             on_main(super().init_hf_repo, *arguments, **keywords)

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from teson.launch.compat import Original
 from teson.launch.state.values import map_leaves, on_host
 
 
@@ -16,8 +17,10 @@ class _MirroredLoss(torch.Tensor):
     mirror: torch.Tensor
 
     @classmethod
-    def __torch_function__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        def unwrap(leaf: Any) -> Any:
+    def __torch_function__(
+        cls, func: Original, _: object, args: object = (), kwargs: object = None
+    ) -> Any:
+        def unwrap(leaf: object) -> object:
             if not isinstance(leaf, cls):
                 return leaf
             return leaf.mirror if func in (torch.isnan, torch.isinf) else leaf.original

@@ -15,12 +15,15 @@ from teson.launch.runtime import notes, process
 
 
 def _pattern(folder: str) -> str:
+    """Returns a folder's name without the numbers and hashes that may differ between workers."""
     return re.sub(r"[0-9a-f]{6,}|[0-9a-f]*\d[0-9a-f]*", "", folder)
 
 
 def agree_on_output_dir(args: Any) -> None:
-    """The run keeps its first folder. A later session may name one that differs in more than its
-    numbers, and a temporary folder stays the worker's own."""
+    """Points `args.output_dir` at the folder that the run's first worker has named.
+
+    A resume may choose another folder, if the name differs in more than its numbers. A temporary
+    folder stays the worker's own."""
     process.worker().end_listeners.add(_remove_links)
     own = os.fspath(args.output_dir)
     key = key_of("output_dir")
@@ -30,34 +33,39 @@ def agree_on_output_dir(args: Any) -> None:
 
 
 def follow_output_dir(args: Any, folder: str) -> None:
-    """For hosts that share `output_dir`, but not the run's folder."""
+    """Adopts another worker's `folder`, if it exists and its name differs only in numbers.
+
+    This serves hosts that share `output_dir`, but not the run's folder."""
     if _pattern(folder) == _pattern(os.fspath(args.output_dir)) and os.path.isdir(folder):
         _redirect(args, folder)
 
 
 def _redirect(args: Any, folder: str) -> None:
-    """The script still has its own name for the folder, which becomes a link until the run ends."""
+    """Sets `args.output_dir` to `folder`.
+
+    The script may still use its own name for the folder, so that is a link until the run ends."""
     own = pathlib.Path(args.output_dir).absolute()
-    worker = process.current
-    assert worker is not None
+    worker = process.worker()
     if own == pathlib.Path(folder).absolute() or worker.replayed_step:
         return
     with worker.output.aside():
         print(f"teson: the run's output_dir stays '{folder}', and does not become '{own}'")
     args.output_dir = folder
     os.makedirs(folder, exist_ok=True)
+
     aside = _links() / secrets.token_hex(4)
     with suppress(OSError):  # Another worker with the same name has been faster.
         aside.mkdir(parents=True)
         if own.is_dir() and not own.is_symlink():
             if any(each.stat().st_mtime < worker.started for each in (own, *own.rglob("*"))):
-                return  # It is not the script's work of just now.
+                return  # It has files from before this worker started.
             shutil.move(own, aside / "files")
         (aside / "link").symlink_to(own)
         own.symlink_to(os.path.abspath(folder))
 
 
 def _links() -> pathlib.Path:
+    """Returns the folder that records the links which `_redirect` has made."""
     return notes.path_of("links", per_session=False).with_name("output_dirs")
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from functools import partial
-from typing import Any
 
-from teson.launch.compat import PRETRAINED, Dependency
+from teson.launch import FilePath
+from teson.launch.compat import PRETRAINED, Dependency, Original
 from teson.launch.main_process.turns import on_main
 from teson.launch.runtime import process
 
@@ -28,7 +28,8 @@ def save_on_leader(library: Dependency, owner: str) -> None:
     library.wrap(f"{owner}.push_to_hub")(_push_once)
 
 
-def _push_once(push: Any, /, *arguments: Any, **keywords: Any) -> Any:
+def _push_once(push: Original, /, *arguments: object, **keywords: object) -> object:
+    """Wraps a `push_to_hub`, so that only one worker uploads."""
     from teson.launch import current
     from teson.launch.integrations import files
 
@@ -36,12 +37,14 @@ def _push_once(push: Any, /, *arguments: Any, **keywords: Any) -> Any:
     return files.on_leader(call) if current.has_joined() else on_main(call)
 
 
-def _save_once(save: Any, self: Any, save_directory: Any, *others: Any, **keywords: Any) -> Any:
+def _save_once(
+    save: Original, self: object, save_directory: FilePath, *others: object, **keywords: object
+) -> object:
     """Wraps a `save_pretrained`. Once the script has joined, it runs on the leader, atomically."""
     from teson.launch import current
     from teson.launch.integrations import files
 
-    def write(folder: str | os.PathLike[str]) -> Any:
+    def write(folder: FilePath) -> object:
         return save(self, folder, *others, **keywords)
 
     if not current.has_joined():
@@ -52,7 +55,8 @@ def _save_once(save: Any, self: Any, save_directory: Any, *others: Any, **keywor
     return files.on_leader(lambda: files.write_atomically(save_directory, write))
 
 
-def _load_on_own_device(load: Any, /, *arguments: Any, **keywords: Any) -> Any:
+def _load_on_own_device(load: Original, /, *arguments: object, **keywords: object) -> object:
+    """Wraps `from_pretrained`, whose "auto" would offload a model that fits only in shards."""
     from teson.launch import current
 
     if keywords.get("device_map") == "auto":

@@ -54,7 +54,7 @@ class TrainerRun(UncomparedState):
         self._trainer = trainer
         self._names: list[str] = []  # under which the job keeps the trainer's objects
         self.saved: Any = None  # what this worker will load when it has reached its place
-        self.steps: Any = None
+        self.steps: Any = None  # the job's loop, which advances once for each optimizer step
         self.epoch = self.batches = 0  # before the running step
         self.epoch_random: randomness.State = ()
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
@@ -76,7 +76,7 @@ class TrainerRun(UncomparedState):
         self._names += objects
 
     def _modules(self) -> NamedObjects:
-        """The model, and others such as a reference model, or a callback's average."""
+        """Returns the model and other modules, such as a reference model or a callback's EMA."""
         variables = {"model": self._trainer.model, **vars(self._trainer), "model_wrapped": None}
         for callback in self._trainer.callback_handler.own_callbacks():
             owner = type(callback).__name__
@@ -85,7 +85,9 @@ class TrainerRun(UncomparedState):
         for name, value in variables.items():
             if isinstance(value, _TRAINABLE):
                 names.setdefault(value, name)
-        # Such as losses by task. Most only wrap the model, and so need no name.
+
+        # Containers may hold more, such as losses by task. Most only wrap the model, and so need
+        # no name.
         known = {tensor for each in names for tensor in tensors_of(each).values()}
         roots = (Variable(*pair) for pair in variables.items() if pair[0] not in NOT_STATE)
         for path, value, *_ in walk(roots, _VARIABLES_MAX, lambda _: False, enters_code=False):
@@ -96,6 +98,7 @@ class TrainerRun(UncomparedState):
         return {name: value for value, name in names.items()}
 
     def owners(self) -> list[tuple[str, object]]:
+        """Returns the trainer and its callbacks by name, as roots for the census."""
         callbacks = self._trainer.callback_handler.own_callbacks()
         return [(_NAME, self._trainer), *((type(each).__name__, each) for each in callbacks)]
 
@@ -103,6 +106,7 @@ class TrainerRun(UncomparedState):
         self._keep(**self._modules())
 
     def keep_optimizer(self) -> None:
+        """Adds the optimizer, scheduler, scaler and this object to the job's state, once."""
         trainer = self._trainer
         if _NAME in self._names:
             return
@@ -113,6 +117,7 @@ class TrainerRun(UncomparedState):
             self._keep(scaler=scaler)
 
     def begin(self) -> None:
+        """Opens the loop over a training's steps, and looks up the state to resume from."""
         runner = current.runner()
         self.saved = runner.script.peek(_NAME)
         self._trainer.callback_handler.entering = self.saved and self.saved["epoch_start"]
@@ -124,7 +129,9 @@ class TrainerRun(UncomparedState):
         self.steps = runner.script.loop(batches(), LoopScope("Trainer.train()", caller()))
 
     def begin_epoch(self, loader: Any, epoch: int) -> Any:
-        """Returns the loader to use. On a new worker, it is as the others' was at this point."""
+        """Returns the loader to use for an epoch.
+
+        A restarted worker gets the data sources and random state with which that epoch began."""
         sources = current.runner().script.surroundings.sources
         loader = seed_batches(loader, epoch, is_joining=bool(self.saved))
         self._dataset = seeded_dataset(loader)
@@ -139,17 +146,20 @@ class TrainerRun(UncomparedState):
             if self.saved.get("sources"):
                 sources.restore([], self.saved["sources"])
             randomness.set_state(self.saved["epoch_random"])
+
         self.epoch = epoch
         self.epoch_random = randomness.get_state()
         self._epoch_sources = self.saved.get("sources") if self.saved else sources.save([])
         return loader
 
     def begin_step(self, microbatches: list[Any]) -> None:
+        """Enters the next iteration of the job's loop, where state may be saved or loaded."""
         self.microbatches = microbatches
         self.losses.clear()
         next(self.steps)
 
     def end(self) -> None:
+        """Frees the kept names for a later training. Only the modules stay in the job's state."""
         runner = current.runner()
         number = next(_trainings)
         for name in dict.fromkeys(self._names):
@@ -162,6 +172,7 @@ class TrainerRun(UncomparedState):
         self.lookahead = None
 
     def history(self) -> StateDict:
+        """Returns the fields of the TrainerState as data."""
         return dict(as_data(vars(self._trainer.state)))
 
     def state_dict(self) -> StateDict:
@@ -185,6 +196,7 @@ class TrainerRun(UncomparedState):
         trainer = self._trainer
         self.saved = None
         load_attributes(trainer, state["attributes"])
+        # Only the checkpoints of earlier releases have "state_aliases" and "settings".
         vars(trainer).update(dict.fromkeys(state.get("state_aliases", ()), trainer.state))
         given = FREE_SETTINGS if current.runner().workers.applies_edits else ()
         vars(trainer.state).update({k: v for k, v in state["state"].items() if k not in given})

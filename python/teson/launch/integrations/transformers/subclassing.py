@@ -32,12 +32,8 @@ def adapt() -> None:
         ACCELERATE.check()
         if not hasattr(Trainer, "get_resumed_dataloader"):  # before 5.25
             TRAINER.wrap("transformers.trainer:skip_first_batches")(skip_batches)
-        bases = (
-            *trl.mixins_for(cls),
-            DistributedStepMixin,
-            *([] if cls is Trainer else [cls]),
-            inner,
-        )
+        own_class = [] if cls is Trainer else [cls]
+        bases = (*trl.mixins_for(cls), DistributedStepMixin, *own_class, inner)
         names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__}
         return type(cls)(cls.__name__, bases, names)  # type: ignore[no-any-return, misc]
 

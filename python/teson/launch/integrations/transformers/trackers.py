@@ -8,11 +8,14 @@ import itertools
 import os
 import pathlib
 import re
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 from teson.common.replacing import replacing
 from teson.launch.runtime import process
 from teson.launch.state.values import digest
+
+if TYPE_CHECKING:
+    from transformers import TrainerControl, TrainingArguments
 
 _TIMINGS = ("_runtime", "_per_second", "_time")
 _WANDB_STEP = re.compile(rb"train/global_step\x82\x01.(\d+)")  # in a protobuf HistoryItem
@@ -26,13 +29,15 @@ _RUNS: dict[str, tuple[str, Callable[[Any], str]]] = {
 }
 
 
-def is_tracker(callback: Any) -> bool:
+def is_tracker(callback: object) -> bool:
+    """Whether it is one of transformers' callbacks for `report_to`, or derives from one."""
     return any(
         cls.__module__.startswith("transformers.integrations") for cls in type(callback).__mro__
     )
 
 
 def _last_written_step(run: Any) -> int:
+    """Returns the last step in the files of an offline W&B run, or 0."""
     files = sorted(pathlib.Path(run.dir).parents[1].glob(f"offline-run-*/run-{run.id}.wandb"))
     steps = [step for file in files for step in _WANDB_STEP.findall(file.read_bytes())]
     return int(steps[-1]) if steps else 0
@@ -51,18 +56,23 @@ class Trackers:
         self._lines: set[str] | None = None
 
     def begin(self, tracker: Any, on_train_begin: Callable[[], object]) -> None:
-        """Does nothing if this process has begun the tracker before."""
+        """Calls a tracker's `on_train_begin`, such that it continues its earlier run if it has one.
+
+        It does nothing if this process has begun the tracker before."""
         if any(tracker is each for each in self._begun):
             return
         self._begun.append(tracker)
         name = next((cls.__name__ for cls in type(tracker).__mro__ if cls.__name__ in _RUNS), None)
-        if name is None or name == "MLflowCallback" and tracker._ml_flow.active_run():
+        if name is None or (name == "MLflowCallback" and tracker._ml_flow.active_run()):
             on_train_begin()
             return
+
         variable, identity_of = _RUNS[name]
         # The file outlives a loss of all workers before the first checkpoint.
         note = self._folder / f"{self._number}-{name}"
-        identity = self.runs.get(name) or (note.read_text() if note.exists() else None)
+        identity = self.runs.get(name)
+        if not identity and note.exists():
+            identity = note.read_text()
         environment = dict(os.environ)
         if identity:
             os.environ.update({variable: identity, "WANDB_RESUME": "allow"})
@@ -71,7 +81,9 @@ class Trackers:
         on_train_begin()
         for each in (variable, "WANDB_RESUME"):
             os.environ.pop(each, None)
-            os.environ.update({each: environment[each]} if each in environment else {})
+            if each in environment:
+                os.environ[each] = environment[each]
+
         with contextlib.suppress(AttributeError):  # It is switched off, and has no run.
             self.runs[name] = str(identity_of(tracker))
             with replacing(note) as file:
@@ -80,10 +92,13 @@ class Trackers:
                 self._wandb = tracker
                 self._wandb_step = _last_written_step(tracker._wandb.run)
 
-    def fill_gap(self, args: Any, state: Any, control: Any) -> Any:
-        """Offline, W&B loses its last block when it is killed. This gives it all lines of the
-        Trainer's history that its files lack, and returns its callback, or else None."""
-        for line in state.log_history[self._wandb_lines :] if self._wandb else ():
+    def fill_gap(self, args: TrainingArguments, state: Any, control: TrainerControl) -> Any:
+        """Logs the lines of the Trainer's history that an offline W&B run lacks.
+
+        Offline, W&B loses its last block when it is killed. Returns its callback if it continues
+        such a run, and None otherwise."""
+        unseen = state.log_history[self._wandb_lines :] if self._wandb else ()
+        for line in unseen:
             if line["step"] > self._wandb_step:
                 logs = dict(line)
                 then = copy.copy(state)
@@ -93,8 +108,11 @@ class Trackers:
         return self._wandb
 
     def log_once(self, step: int, logs: dict[str, Any], log: Callable[[], object]) -> None:
-        """Steps that are repeated after a rollback have the same lines, but for their timings."""
-        line = str(digest([step, {k: v for k, v in logs.items() if not k.endswith(_TIMINGS)}]))
+        """Calls `log`, unless an earlier leader has logged the same values for this step.
+
+        Steps that are repeated after a rollback have the same values, except for their timings."""
+        values = {name: value for name, value in logs.items() if not name.endswith(_TIMINGS)}
+        line = str(digest([step, values]))
         file = self._folder / f"{self._number}-lines"
         if self._lines is None:
             self._lines = set(file.read_text().split()) if file.exists() else set()

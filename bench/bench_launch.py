@@ -20,6 +20,7 @@ import socket
 import statistics
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -43,7 +44,7 @@ config = transformers.LlamaConfig(**sizes, tie_word_embeddings=True)
 transformers.LlamaForCausalLM(config).save_pretrained(sys.argv[1])
 """
 SMOLLM, NARROW = "49152 576 1536 30 9 3", "8192 64 176 32 2 2"
-Times = list[tuple[int, float]]  # when each step has ended, repeated ones too
+Times = list[tuple[int, float]]  # seconds from the launch to each step's end, also if repeated
 
 
 class Job(NamedTuple):
@@ -90,6 +91,11 @@ class Bench:
         if self._job.model:
             (folder / "base").symlink_to(self.case.folder / self._job.model)
         command = [SCRIPT, folder, *map(str, numbers)]
+        # Each turn compiles from empty caches. That of precompiled headers is under TMPDIR.
+        self._env = self._job.environment()
+        if self._job.is_compiled:
+            self._env |= {"TORCHINDUCTOR_CACHE_DIR": f"{folder}/inductor", "TMPDIR": str(folder)}
+        began = time.monotonic()
         if side == OWN:
             self._own(command, cluster)
         else:
@@ -97,12 +103,12 @@ class Bench:
         lines = map(str.split, (folder / "times").read_text().splitlines())
         self._peak_bytes = max(map(int, (folder / "peaks").read_text().split()))
         shutil.rmtree(folder)
-        return [(int(step), float(instant)) for step, instant in lines]
+        return [(int(step), float(instant) - began) for step, instant in lines]
 
     def _own(self, command: list[Any], cluster: Any) -> None:
         replicas, options = 2, ["--lanes=2"]
         sets = ["cluster.heartbeat_ms=100"]  # the default
-        env, prefix = self._job.environment(), ()
+        env, prefix = self._env, ()
         if self._job.is_sharded:
             replicas, options = 1, [*options, "--shards=2"]
             sets.append("checkpoint.interval=off")  # as under torchrun
@@ -134,7 +140,7 @@ class Bench:
             hosts = enumerate(cluster.hosts)
             commands = [[*cluster.on(h), *torchrun, *meeting, f"--node-rank={i}"] for i, h in hosts]
         env = os.environ | ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "line" if cluster else "lo"}
-        env |= self._job.environment()
+        env |= self._env
         # With its agent's store, a restarted worker may read the address of its predecessor.
         env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
         with (folder / "log").open("w") as log:
@@ -147,8 +153,12 @@ class Bench:
 
     def _measure(self, side: str, cluster: Any) -> dict[str, float]:
         if side != SIMPLE_FSDP:
-            seconds = step_seconds(self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster))
-            return {"tokens_per_s": self._job.tokens / seconds, "peak_bytes": self._peak_bytes}
+            times = self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster)
+            return {
+                "tokens_per_s": self._job.tokens / step_seconds(times),
+                "peak_bytes": self._peak_bytes,
+                "first_step_s": times[0][1],
+            }
         # The Trainer cannot run it, so it has a bare loop that does not clip gradients.
         command = [peers_python(), "-m", "torch.distributed.run", "--nproc-per-node=2"]
         command += [HERE / "peers/fsdp/run.py", side, "smollm"]
@@ -187,6 +197,8 @@ class Bench:
         self._job = Job()
         for key, unit in (("tokens_per_s", "tokens/s"), ("peak_bytes", "bytes")):
             yield figure(f"{name}.{key}", unit, found, key, job.peer, "launch")
+        if job.is_compiled and job.peer == PEER:
+            yield figure(f"{name}.first_step_s", "s", found, "first_step_s", PEER, "launch")
 
     def slowest_step_of_rejoin(self, cluster: Any) -> float:
         """From the replacement's first epoch to its first step, over the survivor's steps alone."""

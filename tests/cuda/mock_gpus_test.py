@@ -182,7 +182,7 @@ def test_what_fits_under_pytorch_fits_here(case, peer, accumulation):
     replicas = 1 if peer == "fsdp" else 2
     sets = ["checkpoint.interval=off", f"cluster.min_replicas={replicas}"]
     # This case misses 1.1: FSDP2's gradients appear one by one, and fill the holes of its cache.
-    ratio = 1.2 if (peer, accumulation) == ("fsdp", 1) else 1.1
+    ratio = 1.15 if (peer, accumulation) == ("fsdp", 1) else 1.1
     controls = {"hollow": 1, "mib": int(ratio * needed) >> 20}
     options = ["--lanes=2", f"--shards={2 // replicas}"]
     run = launch(case, "run", command, sets, controls, replicas=replicas, options=options)

@@ -42,7 +42,8 @@ def as_teson():
         def teson_script_all_gather(self, own):
             wanted, *rest = json.loads(own)
             wants = ([k for k, by in self.wanted.items() if by != peer] for peer in range(1, ranks))
-            return json.dumps([[each, *rest] for each in (wanted, *wants)])
+            rest = json.dumps(rest)[1:]  # once, since encoding their notes is the peers' work
+            return f"[{','.join(f'[{json.dumps(each)},{rest}' for each in (wanted, *wants))}]"
 
         def teson_script_transfer(self, transfers, _):
             for each in transfers:

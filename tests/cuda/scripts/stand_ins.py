@@ -60,6 +60,7 @@ def no_replacement():
         time.sleep(3600)
 
 
+@functools.cache
 def counts():
     """mock::Counts."""
     return (ctypes.c_int64 * 8).in_dll(ctypes.CDLL(None), "mock_cuda_counts")

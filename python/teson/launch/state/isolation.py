@@ -6,18 +6,15 @@ step/side_effects.py does the same for attributes and all other objects.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.nn.utils.parametrizations import _SpectralNorm
-from torch.nn.utils.spectral_norm import SpectralNorm
 
 from teson.launch import Unsupported
 
-from .model_index import Weights, persistent_buffers
-from .registry import StateRegistry
+from .model_index import ModelIndex, Weights, persistent_buffers
 from .values import stamp
 
 Changes = dict[str, Any]
@@ -29,38 +26,22 @@ def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
         parameters.update({name: parameters.pop(name) for name in order})
 
 
-def power_iteration_vectors(modules: Iterable[Any]) -> Iterator[tuple[torch.nn.Module, str]]:
-    """Yields the buffers that both forms of spectral norm update in a forward pass."""
-    for module in modules:
-        if isinstance(module, _SpectralNorm):
-            yield from ((module, name) for name in module._buffers)
-        for hook in module._forward_pre_hooks.values():
-            if isinstance(hook, SpectralNorm):
-                yield from ((module, f"{hook.name}_{side}") for side in "uv")
-
-
 class ItemIsolation:
     """Isolates the items of one round. Only that of a `once` may change weights."""
 
     def __init__(
-        self, registry: StateRegistry, call: str, may_write: bool, compares: bool = False
+        self, index: ModelIndex, call: str, may_write: bool, compares: bool = False
     ) -> None:
         """`compares`: whether to find writes to buffers through `.data`, by reading them."""
         self._call = call
         self._may_write = may_write
-        index = registry.index()
         self._modules = index.modules
-        self._norms: list[Any] = [
-            module
-            for module in self._modules
-            if isinstance(module, torch.nn.modules.batchnorm._NormBase)
-            and module.track_running_stats
-        ]
+        self._norms = [each for each in index.norms if each.track_running_stats]
         self._names = index.names.copy()  # That calls no tensor's slow `__hash__`.
         for norm in self._norms:
             for statistic in norm.buffers():
                 self._names.pop(statistic, None)
-        self._vectors = {getattr(*each) for each in power_iteration_vectors(self._modules)}
+        self._vectors = index.spectral_vectors
         self._compared = [
             t for t in self._names if compares and not isinstance(t, torch.nn.Parameter)
         ]
@@ -75,7 +56,8 @@ class ItemIsolation:
     def item(self) -> Iterator[Changes]:
         """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
         tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
-        orders = [list(module._parameters.keys()) for module in self._modules]
+        tables = [module._parameters for module in self._modules]
+        orders = [(table, list(table.keys())) for table in tables if len(table) > 1]
         modes = [module.training for module in self._modules]
         norms = list(map(_statistics_of, self._norms))
         # "numbers" is empty, but part of what stored witnesses have hashed.
@@ -83,10 +65,11 @@ class ItemIsolation:
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
         yield changes
-        for module, order, mode in zip(self._modules, orders, modes):
+        for module, mode in zip(self._modules, modes):
             if module.training != mode:
                 module.training = mode
-            _restore_order(module._parameters, order)
+        for table, order in orders:
+            _restore_order(table, order)
         for index, (norm, old) in enumerate(zip(self._norms, norms)):
             if not all(torch.equal(getattr(norm, key), each) for key, each in old.items()):
                 changes["statistics"][index] = _statistics_of(norm)

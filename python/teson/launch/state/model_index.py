@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import itertools
 import operator
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
 from torch.nn import Module
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.nn.utils.spectral_norm import SpectralNorm
 
 from teson.launch import NamedObjects
+from teson.moe import experts
 
 from .values import TensorNames, memory_of
 
@@ -33,6 +37,16 @@ def tensors_of(kept: Module | torch.Tensor) -> Weights:
     return tensors
 
 
+def power_iteration_vectors(modules: Iterable[Module]) -> Iterator[tuple[Module, str]]:
+    """Yields the buffers that both forms of spectral norm update in a forward pass."""
+    for module in modules:
+        if isinstance(module, _SpectralNorm):
+            yield from ((module, name) for name in module._buffers)
+        for hook in module._forward_pre_hooks.values():
+            if isinstance(hook, SpectralNorm):
+                yield from ((module, f"{hook.name}_{side}") for side in "uv")
+
+
 class ModelIndex:
     """The results of one walk, which must not be changed. A step needs them several times, and
     telling whether they still hold is much faster than walking again."""
@@ -48,7 +62,16 @@ class ModelIndex:
                 self.names.setdefault(tensor, f"{name}.{key}".rstrip("."))
         self.memory = set(map(memory_of, self.names))
         self.names_by_id = {id(tensor): name for tensor, name in self.names.items()}
+        self.norms = [each for each in self.modules if isinstance(each, _NormBase)]
+        self.spectral_vectors = {getattr(*each) for each in power_iteration_vectors(self.modules)}
+        self.has_experts = experts.library() is not None and any(
+            map(experts.is_layer, self.modules)
+        )
         self._keys, self._values = self._entries(roots)
+
+    def trainable(self) -> TensorNames:
+        """Returns the tensors that require a gradient now, with their names."""
+        return {tensor: name for tensor, name in self.names.items() if tensor.requires_grad}
 
     def is_current(self, roots: NamedObjects) -> bool:
         keys, values = self._entries(roots)

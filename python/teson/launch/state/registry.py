@@ -37,7 +37,6 @@ from .values import (
 
 _EXTRA = "_extra_state"
 _WRAPPED_MAX = 64
-_DIGEST_PARTS = 8  # ShardedState::digest_parts
 GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 
 
@@ -55,6 +54,7 @@ def new_generator(cls: type) -> object:
 
 
 def state_of(kept: Any) -> Any:
+    """Returns the state of a generator, a container, or an object with a `state_dict`."""
     if isinstance(kept, (torch.Generator, numpy.random.RandomState)):
         return kept.get_state()
     if isinstance(kept, numpy.random.Generator):
@@ -65,6 +65,7 @@ def state_of(kept: Any) -> Any:
 
 
 def load_state(kept: Any, state: Any) -> None:
+    """Restores a result of `state_of` in place."""
     if isinstance(kept, (torch.Generator, numpy.random.RandomState)):
         kept.set_state(state)
     elif isinstance(kept, numpy.random.Generator):
@@ -102,7 +103,8 @@ def _parameters_of(optimizer: Optimizer) -> dict[Any, torch.Tensor]:
     return dict(enumerate(each for group in optimizer.param_groups for each in group["params"]))
 
 
-def _read_state(kept: Any, saved: Any, source: ValueReader) -> Any:
+def _read_state(kept: object, saved: StateDict, source: ValueReader) -> Any:
+    """Reads the tensors of a state. An optimizer's go to the shard that owns their parameter."""
     if not isinstance(kept, Optimizer) or "state" not in saved:
         return source.load(saved)
     owners = {index: owner_of(each) for index, each in _parameters_of(kept).items()}
@@ -194,7 +196,7 @@ class StateRegistry:
         for name, kept in self.of_type((dict, list, UncomparedState)).items():
             self._originals[name].note(state_of(kept))
 
-    def of_type(self, kind: Any) -> NamedObjects:
+    def of_type(self, kind: type | tuple[type, ...]) -> NamedObjects:
         return {name: kept for name, kept in self.objects.items() if isinstance(kept, kind)}
 
     def parts(self, only_saved: bool = False) -> dict[int, object]:
@@ -228,6 +230,7 @@ class StateRegistry:
             self._index = None
 
     def index(self) -> ModelIndex:
+        """Returns the modules and tensors of the kept models, as they are now."""
         roots = self.of_type(MODEL_PARTS)
         index = self._index
         if index is None or not index.is_current(roots):
@@ -242,9 +245,13 @@ class StateRegistry:
         """Parameters and buffers with their names, each once."""
         return self.index().names
 
+    def index_of_round(self) -> ModelIndex:
+        """Returns the index with which the running round has begun, without checking it again."""
+        return self._index or self.index()
+
     def weight_memory(self) -> set[object]:
-        """Returns the `memory_of` all `tensors`. It trusts the index of the running round."""
-        return (self._index or self.index()).memory
+        """Returns the `memory_of` all `tensors`."""
+        return self.index_of_round().memory
 
     def advice(self) -> str:
         """Returns how this kind of script has its state saved, for the end of a message."""
@@ -254,20 +261,21 @@ class StateRegistry:
 
     def trainable(self) -> TensorNames:
         """Returns the tensors that require a gradient, with their names."""
-        return {tensor: name for tensor, name in self.tensors().items() if tensor.requires_grad}
+        return self.index().trainable()
 
-    def fingerprint(self, step: int = 0) -> tuple[Digests, dict[str, list[torch.Tensor]]]:
-        """Returns, by object, a digest of all but its tensors, and a list of those tensors."""
+    def fingerprint(self) -> Digests:
+        """Returns digests of all kept state, by what a message calls each part. They are stored."""
         digests: Digests = {}
-        tensors: dict[str, list[torch.Tensor]] = {}
         index = self.index()
         for name, kept in self.objects.items():
             if not isinstance(kept, UncomparedState):
                 state: object = index.weights.get(name)
                 if state is None:
-                    state = sampled(state_of(kept), step, index.names_by_id)
-                digests[f"the state of {name}"] = digest(state, tensors.setdefault(name, []))
-        return digests, tensors
+                    state = sampled(state_of(kept), 0, index.names_by_id)
+                tensors: list[torch.Tensor] = []
+                digests[f"the state of {name}"] = digest(state, tensors)
+                digests[f"the tensors of {name}"] = digest(checksums(tensors))
+        return digests
 
     def check(self) -> None:
         """Raises Refusal if some state is not data, or an optimizer trains what is not kept."""
@@ -285,12 +293,14 @@ class StateRegistry:
                     )
 
     def _changed_weights(self) -> dict[str, Weights]:
+        """Returns the weights that a restart cannot rebuild: all but the unchanged frozen ones."""
         weights = dict(self.index().weights)
         for name, tensors in weights.items():
             known = {key: value for key, value in self._constants[name].items() if key in tensors}
             sums = checksums(tensors[key] for key in known)
-            self._constants[name] = {k: s for k, s in zip(known, sums) if s == known[k]}
-            weights[name] = {k: t for k, t in tensors.items() if k not in self._constants[name]}
+            constants = {key: now for key, now in zip(known, sums) if now == known[key]}
+            self._constants[name] = constants
+            weights[name] = {key: each for key, each in tensors.items() if key not in constants}
         return weights
 
     def weights_sha256(self) -> str:
@@ -302,6 +312,7 @@ class StateRegistry:
         return sha.hexdigest()
 
     def save(self) -> StateDict:
+        """Returns each object's state, whose tensors are not copies."""
         changed = self._changed_weights()
         states = {}
         for name, kept in self.objects.items():
@@ -366,7 +377,9 @@ class StateRegistry:
                 group["params"] = [tensors[name] for name in names]
 
     @torch.no_grad()
-    def _load_weights(self, name: str, tensors: Weights, state: Any, source: ValueReader) -> None:
+    def _load_weights(
+        self, name: str, tensors: Weights, state: StateDict, source: ValueReader
+    ) -> None:
         slots: dict[str, TensorSlot] = state["tensors"]
         constants = self._constants[name] = state["constants"]
         different = tensors.keys() ^ {*slots, *constants}
@@ -406,9 +419,3 @@ class StateRegistry:
                 registry.objects[name] = kept
                 registry._constants[name] = constants
         return found
-
-
-def tensor_digests(tensors: dict[str, list[torch.Tensor]], step: int | None) -> Digests:
-    """Returns a digest of each object's tensors: with a `step`, of the eighth that is due in it."""
-    part = slice(None) if step is None else slice(step % _DIGEST_PARTS, None, _DIGEST_PARTS)
-    return {f"the tensors of {name}": digest(checksums(t[part])) for name, t in tensors.items()}

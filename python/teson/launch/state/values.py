@@ -34,7 +34,7 @@ MODEL_PARTS = torch.nn.Module, torch.Tensor
 _LENGTH_BYTES = 8
 _PINNED_BYTES_MAX = 1 << 20
 _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
-_LONG = 1024
+SAMPLED_ABOVE = 1024  # entries of a container
 _SAMPLE = 32
 _STAMPED_ELEMENTS = 1 << 14
 
@@ -74,7 +74,7 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     return cls(items) if cls in (list, tuple) else cls(*items)
 
 
-def leaves_of(value: Any) -> list[Any]:
+def leaves_of(value: object) -> list[Any]:
     """Returns what `map_leaves` visits: all within containers but Python's own scalars."""
     leaves: list[Any] = []
     map_leaves(leaves.append, value)
@@ -95,7 +95,7 @@ def is_data(value: Any) -> bool:
     return isinstance(value, kinds) and not isinstance(value, torch.nn.Parameter)
 
 
-def as_data(value: Any) -> Any:
+def as_data(value: object) -> Any:
     """Puts None in the place of all that is not data, such as a tracker's image."""
     return map_leaves(lambda leaf: leaf if is_data(leaf) else None, value)
 
@@ -128,7 +128,7 @@ def sampled(value: Any, turn: int, names: dict[int, str]) -> object:
     cls = type(value)
     if cls is int:
         return names.get(value, value)
-    if cls in (list, dict, collections.deque) and (size := len(value)) > _LONG:
+    if cls in (list, dict, collections.deque) and (size := len(value)) > SAMPLED_ABOVE:
         if cls is list:
             stride = size // _SAMPLE
             return size, value[-_SAMPLE:], value[turn % stride :: stride]
@@ -153,7 +153,7 @@ def memory_of(value: Any) -> object:
     return (is_ordinary(value) and value.untyped_storage().data_ptr()) or id(value)
 
 
-def stamp(value: Any) -> int:
+def stamp(value: object) -> int:
     """A quick digest that tells whether a value has changed. It samples what is large, and asks
     no other worker."""
 
@@ -177,10 +177,11 @@ def stamp(value: Any) -> int:
 
 
 def dense(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns its elements in order, in one tensor. A sharded one is gathered."""
     return full_tensor(tensor.detach()).to_dense().resolve_conj().resolve_neg().contiguous()
 
 
-def on_host(value: Any) -> Any:
+def on_host(value: object) -> Any:
     """Returns a copy with its small GPU tensors in host memory, for which the host waits once."""
     streams = set()
 
@@ -200,7 +201,7 @@ def on_host(value: Any) -> Any:
 class ValueWriter:
     """Serializes a value, whose tensors must not change meanwhile. Errors call it `subject`."""
 
-    def __init__(self, value: Any, subject: str, keeps_shards: bool = False) -> None:
+    def __init__(self, value: object, subject: str, keeps_shards: bool = False) -> None:
         self._tensors: list[torch.Tensor] = []
         self._owned: list[torch.Tensor] = []
         self._ends: dict[int, int] | None = collections.Counter() if keeps_shards else None
@@ -216,7 +217,8 @@ class ValueWriter:
         self._head = len(skeleton).to_bytes(_LENGTH_BYTES, "little") + skeleton
         self.size += len(self._head) + sum(each.nbytes for each in self._owned)
 
-    def _take(self, leaf: Any) -> Any:
+    def _take(self, leaf: object) -> Any:
+        """Puts a slot in the place of a tensor, whose elements will follow the skeleton."""
         if not isinstance(leaf, torch.Tensor):
             return leaf
         slot = TensorSlot(self.size, leaf.dtype, tuple(leaf.shape), leaf.device.type != "cpu")
@@ -247,6 +249,7 @@ class ValueWriter:
             yield dense(tensor)
 
     def write(self, address: int) -> None:
+        """Writes `size` bytes to that address in host memory."""
         for piece in self._pieces():
             for chunk in host_chunks(piece):
                 ctypes.memmove(address, chunk.data_ptr(), chunk.nbytes)
@@ -285,7 +288,7 @@ class ValueReader:
         self._read(self._part, offset, ctypes.addressof(buffer), size)
         return buffer.raw
 
-    def load(self, value: Any, owner: Owner | None = None) -> Any:
+    def load(self, value: object, owner: Owner | None = None) -> Any:
         """Returns a part of the skeleton with its tensors. With `has_other_owners`, they go to
         `owner`."""
         return map_leaves(
@@ -293,6 +296,7 @@ class ValueReader:
         )
 
     def _tensor(self, slot: TensorSlot, wanted: Owner | None) -> torch.Tensor:
+        """Reads a tensor. Of a sharded one, this worker reads only what it will own."""
         try:
             like = torch.empty(slot.shape, dtype=slot.dtype, device="meta")
             slices = self._slices(slot, like.nbytes)
@@ -348,6 +352,7 @@ class ValueReader:
 
 
 def from_bytes(data: bytes, device: torch.device) -> Any:
+    """Reverses `ValueWriter.to_bytes`. Tensors that were not on the CPU go to `device`."""
     start = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
 
     def read(_: int, offset: int, address: int, size: int) -> None:
@@ -365,10 +370,10 @@ def _hash_function() -> Any:
     return function
 
 
-def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
+def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
     """Hashes a value, and only the class of what is not data. Tensors go to `tensors`, if given."""
 
-    def describe(leaf: Any) -> Any:
+    def describe(leaf: object) -> Any:
         if isinstance(leaf, torch.Tensor) and tensors is not None:
             tensors.append(leaf)
             return leaf.shape
@@ -387,7 +392,7 @@ def digest(value: Any, tensors: list[torch.Tensor] | None = None) -> int:
     return int(_hash_function()(text, len(text)))
 
 
-def change_marker(value: Any, held: list[torch.Tensor]) -> object:
+def change_marker(value: object, held: list[torch.Tensor]) -> object:
     """Tells whether a value has changed. It reads only inference tensors, which have no version.
     The tensors are added to `held`, so that no others get the same ids."""
     tensors: list[torch.Tensor] = []
@@ -398,19 +403,29 @@ def change_marker(value: Any, held: list[torch.Tensor]) -> object:
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Sums of each tensor's bits, taken on its device. Any flipped bit changes them."""
-    sums: list[Any] = []
+    sums: list[int] = []
     owned: dict[int, ShardedTensor] = {}
+    # Small tensors that are alike are summed together. A batch has its tensors by index.
+    batches: dict[object, dict[int, torch.Tensor]] = collections.defaultdict(dict)
     for index, tensor in enumerate(tensors):
+        sums.append(0)
         local: torch.Tensor | None = tensor
         if isinstance(tensor, ShardedTensor) and tensor.is_local:
             owned[index] = tensor
             local = tensor.local()
-        sums.append(0 if local is None else _checksum(local))
-    on_device = [i for i, each in enumerate(sums) if not getattr(each, "is_cpu", True)]
-    if on_device:  # One copy for all of them, since each makes the host wait.
-        for index, value in zip(on_device, torch.stack([sums[i] for i in on_device]).tolist()):
+        if local is None or not local.numel():
+            continue
+        is_small = is_ordinary(local) and local.nbytes < _SMALL_BYTES
+        batches[(local.shape, local.dtype, local.device) if is_small else index][index] = local
+
+    with torch.no_grad(), torch.autocast("cpu", enabled=False):
+        by_batch = [_checksums_of_batch(list(each.values())) for each in batches.values()]
+    # Those on a device take one copy, since each makes the host wait.
+    on_device = [each for each in by_batch if not each.is_cpu]
+    copied = iter(torch.cat(on_device).tolist() if on_device else ())
+    for batch, found in zip(batches.values(), by_batch):
+        for index, value in zip(batch, found.tolist() if found.is_cpu else copied):
             sums[index] = value
-    sums = [int(each) for each in sums]
     if owned:
         by_rank = next(iter(owned.values())).backing.group.barrier(sums)
         for index, tensor in owned.items():
@@ -419,20 +434,15 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     return sums
 
 
-def _checksum(tensor: torch.Tensor) -> Any:
-    if _is_in_host_memory(tensor) and 0 < tensor.nbytes < _SMALL_BYTES:
-        raw = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
-        words = len(raw) // 8
-        total = int(numpy.frombuffer(raw, numpy.int64, words).sum()) + sum(raw[8 * words :])
-        return ctypes.c_int64(total).value
-    data = dense(tensor).view(-1)
-    data = (data.clone() if data.storage_offset() % 8 else data).view(torch.uint8)
-    if (size := data.numel() // 8 * 8) == data.numel():
-        return data.view(torch.int64).sum()
-    return data[:size].view(torch.int64).sum() + data[size:].sum()
-
-
-def _is_in_host_memory(tensor: torch.Tensor) -> bool:
-    """Whether its elements lie at its `data_ptr()`, in order."""
-    is_lazy = tensor.is_conj() or tensor.is_neg()
-    return is_ordinary(tensor) and tensor.is_cpu and tensor.is_contiguous() and not is_lazy
+def _checksums_of_batch(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Adds up the 64-bit words of each tensor, and the bytes that are left over."""
+    count = len(tensors)
+    data = (torch.stack(tensors) if count > 1 else dense(tensors[0])).reshape(-1)
+    if data.storage_offset() % 8 or data.stride(0) != 1:
+        data = data.clone(memory_format=torch.contiguous_format)
+    rows = data.view(torch.uint8).view(count, -1)
+    size = rows.shape[1] // 8 * 8
+    if not size:
+        return rows.sum(1)
+    sums = rows[:, :size].flatten().view(torch.int64).view(count, -1).sum(1)
+    return sums if size == rows.shape[1] else sums + rows[:, size:].sum(1)

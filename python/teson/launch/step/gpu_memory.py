@@ -91,7 +91,7 @@ def advice(tensors: Iterable[torch.Tensor], device: torch.device, shards: int) -
 
 
 @functools.cache
-def _own_stream(device: torch.device) -> Any:
+def _own_stream(device: torch.device) -> torch.cuda.Stream | None:
     """torch's allocator caches blocks by stream. So it never splits a buffer of this stream for
     other tensors, one of which could outlive the pass, but still releases it if memory runs out."""
     if device.type != "cuda" or torch.cuda.get_allocator_backend() != "native":
@@ -105,7 +105,7 @@ def allocate(elements: int, device: torch.device) -> torch.Tensor:
     stream = _own_stream(device)
     if stream and not stream.query():  # Its memory may still be on the way to the host.
         stream.synchronize()
-    with stream or nullcontext():
+    with torch.cuda.stream(stream) if stream else nullcontext():
         buffer = torch.empty(elements + _TOTALS_ELEMENTS, dtype=torch.float32, device=device)
     return buffer[:elements]
 
@@ -114,7 +114,7 @@ def to_host(buffer: torch.Tensor, pins: bool = False) -> torch.Tensor:
     """Returns a copy. A pinned one is made while the GPU computes, until the next `allocate`."""
     if pins and (stream := _own_stream(buffer.device)):
         stream.wait_stream(torch.cuda.current_stream())
-        with stream:
+        with torch.cuda.stream(stream):
             return buffer.to("cpu", non_blocking=True)
     # A worker's heap would never return this memory.
     pages = mmap.mmap(-1, buffer.nbytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)

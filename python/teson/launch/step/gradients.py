@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import itertools
 import math
+import operator
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
 
 from teson.launch import Refusal
 from teson.launch.state.values import TensorNames, checksums
+from teson.launch.tensor.buckets import are_uniform, assign_buckets, views_at
+from teson.launch.tensor.gradient_use import GRAD, observing_gradients
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import owner_of
@@ -23,9 +26,13 @@ from .rounds import Item
 
 Convert = Callable[[torch.Tensor, torch.dtype], torch.Tensor]
 _NORM_ELEMENTS = 1 << 20
-_STORED_ELEMENTS = 1 << 18  # Smaller gradients wait for others, and are stored with them.
+_BUCKET_ELEMENTS = 1 << 18
+_GPU_BUCKET_ELEMENTS = 1 << 21
 _ALIGNMENT = 16  # train::flat_alignment
 GPU_ALIGNMENT = 128  # that of torch's allocator, since kernels choose their algorithms by it
+# `map` applies these to many tensors without running any Python code.
+_GRADIENT = GRAD.__get__
+_VERSION = operator.attrgetter("_version")
 SENT = (
     "an item reads or changes a .grad after it has been reduced and freed, as by a second "
     "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
@@ -53,6 +60,13 @@ class SentGradient(torch.Tensor):
         raise Refusal(SENT)
 
 
+class _Seen(NamedTuple):
+    """A bucket's gradients when it became complete."""
+
+    gradients: list[torch.Tensor]
+    versions: list[int]
+
+
 def exact_norm(gradient: torch.Tensor) -> float:
     return float(torch.linalg.vector_norm(gradient.detach(), dtype=torch.float64))
 
@@ -60,7 +74,10 @@ def exact_norm(gradient: torch.Tensor) -> float:
 def _norms_of_pieces(vectors: list[torch.Tensor]) -> Sequence[torch.Tensor]:
     pieces: list[torch.Tensor] = []
     for each in vectors:
-        pieces += torch.split(each, _NORM_ELEMENTS) if len(each) > _NORM_ELEMENTS else [each]
+        if each.numel() > _NORM_ELEMENTS:
+            pieces += torch.split(each, _NORM_ELEMENTS)
+        else:
+            pieces.append(each)
     return torch._foreach_norm(pieces) if pieces else ()
 
 
@@ -99,10 +116,13 @@ class FlatGradients:
                     "convert it to float32, bfloat16 or float16"
                 )
         self._shapes = [self._shape_here(each) for each in self._parameters]
-        counts = (each.numel() for each in self._shapes)
-        unit = GPU_ALIGNMENT if self._parameters[0].is_cuda else _ALIGNMENT
-        self._offsets = list(itertools.accumulate((n + -n % unit for n in counts), initial=0))
+        self._sizes = tuple(map(math.prod, self._shapes))
+        self._alignment = GPU_ALIGNMENT if self._parameters[0].is_cuda else _ALIGNMENT
+        self._padded_sizes = [size + -size % self._alignment for size in self._sizes]
+        self._offsets = list(itertools.accumulate(self._padded_sizes, initial=0))
         self.elements = max(self._offsets[-1], _ALIGNMENT)
+        # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
+        self._is_large = gpu_memory.is_large(self.elements, device)
 
     def layout(self) -> list[tuple[int, Owner | None]]:
         """Returns each parameter's size and owner, on which the workers must agree."""
@@ -119,9 +139,20 @@ class FlatGradients:
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
         return values
 
+    def _buckets(self) -> list[range]:
+        """Each parameter has its own while the script is being observed, or memory is short."""
+        capacity = _GPU_BUCKET_ELEMENTS if self._device.type == "cuda" else _BUCKET_ELEMENTS
+        if self.may_overlap is None or self._is_large:
+            capacity = -1
+        return assign_buckets(self._sizes, self._alignment, capacity)
+
+    def _gradients(self, bucket: range) -> list[Any]:
+        """Returns the `.grad` of its parameters, each of which may be None."""
+        return list(map(_GRADIENT, self._parameters[bucket.start : bucket.stop]))
+
     def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
         """Sets each parameter's `.grad`, and returns the earlier ones."""
-        before = [parameter.grad for parameter in self._parameters]
+        before = list(map(_GRADIENT, self._parameters))
         for parameter, gradient in zip(self._parameters, gradients):
             parameter.grad = gradient
         return before
@@ -131,34 +162,65 @@ class FlatGradients:
         offset = self._offsets[index]
         return flat.as_strided(shape, row_major(shape, flat.dtype).stride(), offset)
 
+    def _views(self, flat: torch.Tensor, bucket: range) -> list[torch.Tensor]:
+        address = flat.data_ptr() + flat.itemsize * self._offsets[bucket.start]
+        return views_at(address, tuple(self._shapes[bucket.start : bucket.stop]), flat.device)
+
     @torch.no_grad()
-    def _store(self, item: Item, indices: list[int]) -> None:
-        """Adds these parameters' `.grad` to the lane. Its first item overwrites it instead, and
+    def _store(self, item: Item, bucket: range) -> None:
+        """Adds the bucket's gradients to the lane. Its first item overwrites it instead, and
         zeroes the padding and the gradients that are missing."""
         assert item.gradient is not None
         flat = item.gradient.flat
-        by_dtype: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
-        gaps = []
-        for index in indices:
-            unwritten, end = self._offsets[index : index + 2]
-            if (gradient := self._parameters[index].grad) is not None:
-                unwritten += gradient.numel()
-                view = self._view(flat, index)
-                if gradient.layout == torch.strided and gradient.device == flat.device:
-                    by_dtype.setdefault(gradient.dtype, []).append((view, gradient))
-                else:
-                    gradient = gradient.to_dense().to(flat.device)
-                    if item.is_first:
-                        view.copy_(gradient)
-                    else:
-                        view.add_(gradient)
-            if item.is_first and unwritten < end:
-                gaps.append(flat[unwritten:end])
-        for pairs in by_dtype.values():
-            views, gradients = zip(*pairs)
-            (torch._foreach_copy_ if item.is_first else torch._foreach_add_)(views, gradients)
-        if gaps:
-            torch._foreach_zero_(gaps)
+        write = torch._foreach_copy_ if item.is_first else torch._foreach_add_
+        views = self._views(flat, bucket)
+        gradients = self._gradients(bucket)
+        if are_uniform(gradients, flat.device):
+            write(views, gradients)
+        else:
+            for view, gradient in zip(views, gradients):
+                if gradient is not None:
+                    write([view], [gradient.to_dense().to(flat.device)])
+                elif item.is_first:
+                    view.zero_()
+        end = self._offsets[bucket[-1]] + self._sizes[bucket[-1]]
+        if item.is_first and end < self._offsets[bucket.stop]:
+            flat[end : self._offsets[bucket.stop]].zero_()
+
+    @contextmanager
+    def _hooking(
+        self, buckets: list[range], on_complete: Callable[[range], None], checks_stream: bool
+    ) -> Iterator[None]:
+        """Calls `on_complete` during a backward pass for buckets that have all their gradients.
+
+        A bucket has one hook. If that comes too early, later hooks look at the bucket again."""
+        stream = torch.cuda.current_stream() if checks_stream else None
+        strayed: set[range] = set()  # The all-reduce follows only one stream.
+        pending: list[range] = []
+
+        def check_stream(bucket: range, _: torch.Tensor) -> None:
+            if torch.cuda.current_stream(self._device) != stream:
+                strayed.add(bucket)
+
+        def on_accumulated(own: range, _: torch.Tensor) -> None:
+            if own in strayed:
+                return
+            pending.append(own)
+            for bucket in pending.copy():
+                if bucket not in strayed and type(None) not in map(type, self._gradients(bucket)):
+                    pending.remove(bucket)
+                    on_complete(bucket)
+
+        def register(index: int, hook: Callable[[torch.Tensor], None]) -> None:
+            parameter: Any = self._parameters[index]
+            stack.enter_context(parameter.register_post_accumulate_grad_hook(hook))
+
+        with ExitStack() as stack:
+            for bucket in buckets:
+                for index in bucket if checks_stream else ():
+                    register(index, partial(check_stream, bucket))
+                register(bucket.start, partial(on_accumulated, bucket))
+            yield
 
     @contextmanager
     def collecting(self, item: Item) -> Iterator[list[int]]:
@@ -167,82 +229,94 @@ class FlatGradients:
         listener = item.listener if self.may_overlap else None
         if item.gradient and item.is_first:
             item.gradient.release()
-        seen: dict[int, tuple[torch.Tensor, int]] = {}  # each gradient and its version, in its hook
-        unused: list[int] = []
         earlier = self._exchange([None] * len(self._parameters))
-        # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
-        frees = self.may_overlap is not False and gpu_memory.is_large(self.elements, self._device)
+        frees = self._is_large and self.may_overlap is not False
+        buckets = self._buckets()
+        stored: set[range] = set()
+        seen: dict[range, _Seen] = {}
 
-        stream = torch.cuda.current_stream() if listener and self._device.type == "cuda" else None
-        waiting: list[int] = []  # parameters whose gradients are final, but not stored yet
-        waiting_elements = 0
-
-        def on_accumulated(index: int, parameter: torch.Tensor) -> None:
-            nonlocal waiting_elements
-            if index in seen or parameter.grad is None:
+        def on_complete(bucket: range) -> None:
+            if bucket in seen:
                 return
-            if stream and torch.cuda.current_stream() != stream:  # The all-reduce follows only one.
-                return
-            final = []
-            if frees and not parameter.grad.is_sparse:
-                self._store(item, final := [index])
-                parameter.grad = SentGradient.of(parameter)
-            elif listener:
-                waiting.append(index)
-                waiting_elements += parameter.numel()
-                if waiting_elements >= _STORED_ELEMENTS:
-                    self._store(item, final := waiting.copy())
-                    waiting[:] = []
-                    waiting_elements = 0
-            seen[index] = parameter.grad, parameter.grad._version
-            if listener:
-                for each in final:
-                    listener.on_final(*self._offsets[each : each + 2])
+            first = self._parameters[bucket.start]
+            is_freed = frees and not _GRADIENT(first).is_sparse
+            if is_freed or (listener and self.elements >= _BUCKET_ELEMENTS):
+                self._store(item, bucket)
+                stored.add(bucket)
+            if is_freed:
+                first.grad = SentGradient.of(first)
+            gradients = self._gradients(bucket)
+            seen[bucket] = _Seen(gradients, list(map(_VERSION, gradients)))
+            if listener and bucket in stored:
+                listener.on_final(self._offsets[bucket.start], self._offsets[bucket.stop])
 
-        with ExitStack() as stack:
-            # On one thread autograd's order is fixed, also on a device.
-            stack.enter_context(torch.autograd.set_multithreading_enabled(False))
-            for index, parameter in enumerate(self._parameters):
-                if listener or frees or self.may_overlap is None:
-                    register: Any = parameter.register_post_accumulate_grad_hook
-                    stack.enter_context(register(partial(on_accumulated, index)))
-            yield unused
+        hooked = buckets if listener or frees or self.may_overlap is None else []
+        checks_stream = bool(listener) and self._device.type == "cuda"
+        unused: list[int] = []
+        is_observed = self.may_overlap is None and not frees
+        observing = observing_gradients(self._on_use) if is_observed else nullcontext()
+        # On one thread autograd's order is fixed, also on a device.
+        with torch.autograd.set_multithreading_enabled(False), observing:
+            with self._hooking(hooked, on_complete, checks_stream):
+                yield unused
 
-        # Check that the script has left each gradient as its hook saw it, and store the rest.
         self.may_overlap = self.may_overlap is not False
-        for index, parameter in enumerate(self._parameters):
-            gradient = parameter.grad
-            if index in seen and (
-                gradient is not seen[index][0] or gradient._version != seen[index][1]
-            ):
-                self.may_overlap = False
-                if isinstance(seen[index][0], SentGradient):
-                    raise Refusal(SENT)
-                if listener:
-                    raise Refusal(
-                        f"the gradient of {self._names[index]} has changed after its all-reduce "
-                        "had begun, as by a second backward(); pass overlap=False to "
-                        "job.accumulate(), or set TESON_NO_OVERLAP=1"
-                    )
-            if not (listener and index in seen) and not isinstance(gradient, SentGradient):
-                waiting.append(index)
-            if gradient is None:
-                unused.append(index)
-        self._store(item, waiting)
-        self._exchange(earlier)
+        for bucket in buckets:
+            if bucket in seen:
+                self._check_unchanged(bucket, seen[bucket], overlaps=bool(listener))
+            if bucket not in stored:
+                self._store(item, bucket)
+        gradients = self._exchange(earlier)
+        unused += (index for index, gradient in enumerate(gradients) if gradient is None)
+
+    def _on_use(self, _: torch.Tensor, gradient: torch.Tensor | None, __: object) -> None:
+        """A script that holds a gradient can change it through `.data`, which no version shows."""
+        if gradient is not None:
+            self.may_overlap = False
+
+    def _check_unchanged(self, bucket: range, seen: _Seen, overlaps: bool) -> None:
+        """Ends the overlap if the script has changed a gradient, or refuses if that is too late."""
+        for index, gradient, old, version in zip(bucket, self._gradients(bucket), *seen):
+            if gradient is old and gradient._version == version:
+                continue
+            self.may_overlap = False
+            if isinstance(old, SentGradient):
+                raise Refusal(SENT)
+            if overlaps:
+                raise Refusal(
+                    f"the gradient of {self._names[index]} has changed after its all-reduce "
+                    "had begun, as by a second backward(); pass overlap=False to "
+                    "job.accumulate(), or set TESON_NO_OVERLAP=1"
+                )
 
     @torch.no_grad()
     def take(self, total: torch.Tensor, unused: set[int], borrows: bool) -> None:
         """Adds the sum of all items to `.grad`. If that `borrows`, it overwrites `total`."""
-        for index, parameter in enumerate(self._parameters):
-            if index in unused:
+        for bucket in self._buckets():
+            parameters = self._parameters[bucket.start : bucket.stop]
+            if (
+                len(bucket) > 1
+                and unused.isdisjoint(bucket)
+                and are_uniform(parameters, total.device)
+                and set(map(type, self._gradients(bucket))) == {type(None)}
+            ):
+                gradients = list(map(torch.empty_like, parameters))
+                torch._foreach_copy_(gradients, self._views(total, bucket))
+                for parameter, gradient in zip(parameters, gradients):
+                    parameter.grad = gradient
                 continue
-            if parameter.grad is None and _is_row_major(parameter, total.device):
-                parameter.grad = self._summed(total, index, gpu_memory.borrow if borrows else _copy)
-            elif parameter.grad is None:
-                parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index, None))
-            else:
-                parameter.grad.add_(self._summed(total, index, None).to(parameter.device))
+            for index in bucket:
+                if index not in unused:
+                    self._take_one(total, index, borrows)
+
+    def _take_one(self, total: torch.Tensor, index: int, borrows: bool) -> None:
+        parameter = self._parameters[index]
+        if parameter.grad is None and _is_row_major(parameter, total.device):
+            parameter.grad = self._summed(total, index, gpu_memory.borrow if borrows else _copy)
+        elif parameter.grad is None:
+            parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index, None))
+        else:
+            parameter.grad.add_(self._summed(total, index, None).to(parameter.device))
 
     def checksums(self, flat: torch.Tensor) -> dict[str, list[int]]:
         """Returns those of each parameter's gradient, by shard. All shards call it."""
@@ -260,13 +334,13 @@ class FlatGradients:
     def squares(self, total: torch.Tensor) -> list[float]:
         """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and
         without zeros, and so do not depend on the shards."""
-        sizes = [end - begin for begin, end in zip(self._offsets, self._offsets[1:])]
+        sizes = self._padded_sizes
         pieces: list[torch.Tensor] = []
         found: list[torch.Tensor] = []
         experts = expert_weights()
         for index, own in enumerate(torch.split(total[: self._offsets[-1]], sizes)):
             parameter = self._parameters[index]
-            if parameter in experts:
+            if experts and parameter in experts:
                 pieces += self._view(total, index).flatten(1) if sizes[index] else ()
             elif isinstance(owner_of(parameter), tuple):  # Its pieces straddle its slices.
                 found += _norms_of_pieces(_on_first_owner(self._summed(total, index, None)))

@@ -132,7 +132,7 @@ class StepRunner:
         if not self._is_checked:
             self.registry.check()
             self._is_checked = True
-        claims["the trainable parameters"] = digest(step.gradients.layout())
+        claims["the trainable parameters"] = digest(repr(step.gradients.layout()))
         round_ = Round(
             kind=RoundKind.accumulate,
             claims=claims,
@@ -167,7 +167,7 @@ class StepRunner:
         claims: Claims = {"call": name} if name else _claims(kind)
         watched = self.registry if isolates else StateRegistry()
         call = self._describe(claims)
-        isolation = ItemIsolation(watched, call, may_write=kind == RoundKind.once)
+        isolation = ItemIsolation(watched.index(), call, may_write=kind == RoundKind.once)
         effects = self.script.surroundings.side_effects(kind, claims["call"], items)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)

@@ -6,10 +6,9 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
-import torch
-
 from teson.launch.runtime import private_copies, process, randomness
-from teson.launch.state.registry import StateRegistry, tensor_digests
+from teson.launch.state.comparison import ComparedState
+from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import Digests, TensorNames, ValueReader, digest
 from teson.launch.tensor.sharded_tensor import owner_of
 
@@ -43,7 +42,7 @@ class ScriptState:
         self._rounds = self._broadcasts = 0
         self._saved: ValueReader | None = None
         self._value: Any = None  # of the innermost loop, at its top
-        self._tensors: dict[str, list[torch.Tensor]] | None = None  # in a step
+        self._compared: ComparedState | None = None  # in a step
         # As the last loop has left them. Afterwards a script may merge, convert or free its model.
         self._last_digests: Digests = {}
         self._last_sha256 = ""
@@ -104,16 +103,18 @@ class ScriptState:
             retired[as_name].load(self._saved.skeleton["retired"][as_name], {}, self._saved)
 
     def run(self, round_: Round) -> list[bytes]:
+        """Returns the items' results: from the log, while this worker fast-forwards."""
         self.join()
         if self._saved:
             values = self.position.replay(round_.kind, str(round_.claims["call"]))
         else:
             if round_.kind == RoundKind.accumulate:
-                digests, self._tensors = self._registry.fingerprint(self._workers.step)
-                round_.claims |= digests
+                index = self._registry.index_of_round()
+                self._compared = ComparedState(self._registry.objects, index, self._workers.step)
+                round_.claims |= self._compared.outlines
             values = self._workers.run(round_)
             self._rounds = self._rounds + 1
-            self._tensors = None
+            self._compared = None
         self.position.frames[-1].log(round_.kind, values)
         frame = self.position.frames[0]
         if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
@@ -160,10 +161,11 @@ class ScriptState:
         if is_outermost and not self._saved:
             self._workers.leave_loop()
         if is_outermost and not self._saved and (was_replaying or self._workers.step > first_step):
-            self._last_digests = tensor_digests(self._registry.fingerprint()[1], None)
+            self._last_digests = self._tensor_digests(all_tensors=True)
             self._last_sha256 = self._registry.weights_sha256()
 
-    def _load(self, value: Any, scope: LoopScope) -> None:
+    def _load(self, value: object, scope: LoopScope) -> None:
+        """Restores the saved state, once the innermost saved loop has yielded `value`."""
         assert self._saved is not None and self.position.target is not None
         state = self._saved.skeleton
         if digest(value) != state["value"]:
@@ -185,6 +187,7 @@ class ScriptState:
         self._go_live()
 
     def save(self) -> Any:
+        """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md)."""
         kept = self._registry.save()
         results = process.current and process.current.results
         return {
@@ -205,15 +208,18 @@ class ScriptState:
         }
 
     def digests(self, all_tensors: bool) -> Digests:
+        """Returns what the workers compare of their tensors: all, or those that are due."""
         if len(self.position.frames) == 1:
             return self._last_digests
-        tensors = self._tensors or self._registry.fingerprint()[1]
-        return tensor_digests(tensors, None if all_tensors else self._workers.step)
+        return self._tensor_digests(all_tensors)
+
+    def _tensor_digests(self, all_tensors: bool) -> Digests:
+        registry = self._registry
+        compared = self._compared or ComparedState(registry.objects, registry.index(), step=0)
+        return compared.tensor_digests(all_tensors)
 
     def fingerprint(self) -> Digests:
-        """Returns digests of all kept state, by what a message calls each part."""
-        digests, tensors = self._registry.fingerprint()
-        return digests | tensor_digests(tensors, None)
+        return self._registry.fingerprint()
 
     def weights_sha256(self) -> str:
         return (

@@ -14,7 +14,8 @@ from teson.common.transfers import Transfers, tree_sum, zeros
 from teson.launch import Refusal
 from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.state.values import TensorNames
-from teson.launch.tensor.layouts import row_major
+from teson.launch.tensor.layouts import Geometry, row_major
+from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor
@@ -66,7 +67,7 @@ class ShardedGradients(FlatGradients):
                 data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
         like = row_major(parameter.shape, parameter.dtype if convert else torch.float32)
         summed = ShardedStorage(self._group, storage.owner, like, total.device, data)
-        return ShardedTensor.over(summed, like)
+        return ShardedTensor.over(summed, Geometry.of(like))
 
     def _storage(self, index: int) -> ShardedStorage:
         parameter = self._parameters[index]
@@ -76,13 +77,14 @@ class ShardedGradients(FlatGradients):
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
         return [each for some in self._group.barrier(values) for each in some]
 
-    def begin_wave(self, item: Item, window: int) -> None:
+    def begin_wave(self, item: Item, prefetcher: WeightPrefetcher) -> None:
         """Starts a reduce-scatter into `item.gradient`. Workers without an item call it too."""
         assert item.gradient is not None
         self._item = item
         self._lane = item.gradient
         self._lane.release()
-        self._window = window
+        self._prefetcher = prefetcher
+        self._window = prefetcher.window
         self._own: dict[int, torch.Tensor] = {}  # that have not been sent
         self._news: list[tuple[int, bool]] = []  # and whether it is Remote
         self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
@@ -136,6 +138,7 @@ class ShardedGradients(FlatGradients):
             return
         self._add(index, parameter.grad)
         parameter.grad = SentGradient.of(parameter)
+        self._prefetcher.drop_if_large(self._storage(index))  # The lane may need its memory.
         # Usually they go along when the next weights are asked for.
         if self._new_elements > 2 * self._window:
             self._group.request(())

@@ -13,7 +13,7 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import Refusal
-from teson.launch.state.isolation import power_iteration_vectors
+from teson.launch.state.model_index import power_iteration_vectors
 from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.schedule import Schedule
@@ -67,7 +67,7 @@ class ParameterSharding:
             owner = self._built.index(min(self._built))
             self._built[owner] += parameter.nbytes * self._convert(parameter, owner)
 
-    def place_module(self, root: torch.nn.Module, layers: Sequence[Any]) -> None:
+    def place_module(self, root: torch.nn.Module, layers: Sequence[torch.nn.Module]) -> None:
         """Calls `place` on a module's parameters."""
         recurrent = [each for each in root.modules() if isinstance(each, torch.nn.RNNBase)]
         for module in recurrent:
@@ -82,7 +82,9 @@ class ParameterSharding:
         for owner, name in power_iteration_vectors(root.modules()):  # Items write to them.
             setattr(owner, name, full_tensor(getattr(owner, name)).clone())
 
-    def place(self, parameters: dict[str, torch.Tensor], layers: Sequence[Any] = ()) -> None:
+    def place(
+        self, parameters: dict[str, torch.Tensor], layers: Sequence[torch.nn.Module] = ()
+    ) -> None:
         """Gives them their owners, which depend only on their sizes and order, and so are
         the same in all replicas. `layers`: the fused experts among them."""
         shared: dict[object, ShardedTensor] = {}
@@ -216,7 +218,7 @@ class ParameterSharding:
         while True:
             self._prefetcher.begin_item(kind, self._model_elements)
             if gradients:
-                gradients.begin_wave(item, self._prefetcher.window)
+                gradients.begin_wave(item, self._prefetcher)
             with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
                 with self.group.running(wave):
                     result = compute(item) if self.group.rank < item.ranks else b""

@@ -62,21 +62,23 @@ class TrainingStep:
         self._workers = workers
         self._sharding = sharding
         self._effects = effects
+        self._index = registry.index()
         compares = workers.count > 1 and is_power_of_two(workers.step)
-        self._isolation = ItemIsolation(registry, call, may_write=False, compares=compares)
+        self._isolation = ItemIsolation(self._index, call, may_write=False, compares=compares)
         self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
         self._is_explained = workers.replayed_step == workers.step + 1  # by `teson replay`
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
-        self._experts = ExpertRouting(list(registry.of_type(torch.nn.Module).values()), workers)
+        models = list(registry.of_type(torch.nn.Module).values())
+        self._experts = ExpertRouting(models if self._index.has_experts else [], workers)
         self._values: list[Any] = []
         self._changes: list[Changes] = []
         self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
         self._take_later: Callable[[torch.Tensor], None] | None = None
         gpu_memory.give_back()
-        workers.plan_memory(registry.tensors(), len(items), self.gradients.elements)
+        workers.plan_memory(self._index.names, len(items), self.gradients.elements)
 
     def _make_gradients(self, may_overlap: bool | None) -> FlatGradients:
-        trainable = self._registry.trainable()
+        trainable = self._index.trainable()
         sharding = self._sharding
         device = self._workers.device
         if not any(parameter.numel() for parameter in trainable):
@@ -94,7 +96,7 @@ class TrainingStep:
         trainable = {each: name for each, name in trainable.items() if each.numel()}
         if any(owner_of(each) is None for each in trainable):
             sharding.place({name: each for each, name in trainable.items()})
-        sharding.check_sources(self._registry.tensors())
+        sharding.check_sources(self._index.names)
         overlaps = may_overlap is not False
         return ShardedGradients(trainable, overlaps, device, sharding.group, sharding.dispatcher)
 
@@ -200,7 +202,7 @@ class TrainingStep:
         return self._values or [from_bytes(each, self._workers.device)[0] for each in results]
 
 
-def _watch(item: Any) -> Callable[[], bool]:
+def _watch(item: object) -> Callable[[], bool]:
     """Returns a function that tells whether `item` is known to be as it is now."""
     held: list[torch.Tensor] = []
     before = change_marker(item, held) if is_data(item) else None

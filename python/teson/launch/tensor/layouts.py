@@ -6,13 +6,27 @@ Operators on meta tensors are slower than on small real ones, so their results a
 from __future__ import annotations
 
 import functools
-from typing import Any, Callable
+from typing import Any, Callable, NamedTuple
 
 import torch
+from torch._ops import OpOverload
 
 _RESULTS_MAX = 1 << 14
 _FOREACH = "_foreach_"  # in the names of operators on lists
 _results: dict[Any, Any] = {}
+
+
+class Geometry(NamedTuple):
+    """How a tensor views its storage."""
+
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+    dtype: torch.dtype
+
+    @staticmethod
+    def of(tensor: torch.Tensor) -> Geometry:
+        return Geometry(tensor.shape, tensor.stride(), tensor.storage_offset(), tensor.dtype)  # type: ignore[arg-type]
 
 
 @functools.lru_cache(_RESULTS_MAX)
@@ -20,24 +34,29 @@ def row_major(shape: torch.Size, dtype: torch.dtype) -> torch.Tensor:
     return torch.empty(shape, dtype=dtype, device="meta")
 
 
-def on_meta(func: Any, /, *args: Any, **kwargs: Any) -> Any:
+@functools.lru_cache(_RESULTS_MAX)
+def geometry_after(view: OpOverload, geometry: Geometry) -> Geometry:
+    return Geometry.of(view(_meta(geometry)))
+
+
+def on_meta(func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Returns the result of `func` for meta tensors that are laid out like its arguments."""
     key = func, _signature(args), _signature(tuple(kwargs.items()))
     if (result := _results.get(key, key)) is key:
         if len(_results) > _RESULTS_MAX:
             _results.clear()
-        args, kwargs = map_tensors(_meta, (args, kwargs))
+        args, kwargs = map_tensors(lambda each: _meta(Geometry.of(each)), (args, kwargs))
         result = _results[key] = func(*args, **kwargs)
     return result
 
 
-def result_like(func: Any, args: Any, kwargs: Any) -> torch.Tensor | None:
+def result_like(func: OpOverload, args: Any, kwargs: Any) -> torch.Tensor | None:
     """Returns None if the result is not one dense tensor, or its shape depends on values."""
     result: torch.Tensor | None = on_meta(_dense_result, func, *args, **kwargs)
     return result
 
 
-def _dense_result(func: Any, /, *args: Any, **kwargs: Any) -> torch.Tensor | None:
+def _dense_result(func: OpOverload, /, *args: Any, **kwargs: Any) -> torch.Tensor | None:
     try:
         result = func(*args, **(kwargs | ({"device": "meta"} if "device" in kwargs else {})))
     except (RuntimeError, NotImplementedError, TypeError):
@@ -47,16 +66,16 @@ def _dense_result(func: Any, /, *args: Any, **kwargs: Any) -> torch.Tensor | Non
     return result if isinstance(result, torch.Tensor) and result.layout == torch.strided else None
 
 
-def _meta(tensor: torch.Tensor) -> torch.Tensor:
-    memory = torch.empty(1 << 48, dtype=tensor.dtype, device="meta")
-    return memory.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+def _meta(geometry: Geometry) -> torch.Tensor:
+    shape, strides, offset, dtype = geometry
+    return torch.empty(1 << 48, dtype=dtype, device="meta").as_strided(shape, strides, offset)
 
 
 def _signature(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return tuple(map(_signature, value))
     if isinstance(value, torch.Tensor):
-        return value.shape, value.stride(), value.storage_offset(), value.dtype
+        return Geometry.of(value)
     return float if type(value) is float else (type(value), value)
 
 

@@ -6,7 +6,7 @@ from typing import Optional
 
 import torch
 
-from .shard_group import Gathered, ShardGroup, StorageRef
+from .shard_group import Gathered, ShardedStorage, ShardGroup, StorageRef
 
 _Read = Optional[
     tuple[StorageRef, bool, bool]
@@ -54,6 +54,13 @@ class WeightPrefetcher:
         self._arriving = set()
         self._resident = {}
         self._room = 0
+
+    def drop_if_large(self, storage: ShardedStorage) -> None:
+        """Frees a weight that exceeds a window, without waiting for the next window."""
+        if storage.elements > self.window:
+            self._held = {
+                part: x for part, x in self._held.items() if part.number != storage.number
+            }
 
     def read(self, part: StorageRef) -> torch.Tensor:
         if part in self._resident:

@@ -63,6 +63,11 @@ class ShardedStorage:
     def owners(self) -> tuple[int, ...]:
         return ranks_of(self.owner)
 
+    @property
+    def is_remote(self) -> bool:
+        """Whether another worker has all of it."""
+        return self.data is None and isinstance(self.owner, int)
+
     def own_slice(self, values: torch.Tensor) -> torch.Tensor:
         """An owner's part of the whole bytes, or of a tensor that is laid out like them."""
         if len(self.owners) == 1:

@@ -21,11 +21,20 @@ import types
 from typing import Any, Callable
 
 import torch
+from torch._ops import OpOverload
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from teson.launch import Refusal
 
-from .layouts import map_tensors, on_meta, result_like, row_major, tensors_in
+from .layouts import (
+    Geometry,
+    geometry_after,
+    map_tensors,
+    on_meta,
+    result_like,
+    row_major,
+    tensors_in,
+)
 from .shard_group import Owner, ShardedStorage, ShardGroup, StorageRef, ranks_of
 from .sliced import runs_by_slice
 
@@ -49,24 +58,22 @@ class _Cast:
 class ShardedTensor(torch.Tensor):
     backing: ShardedStorage
     _cast: _Cast | None
+    _geometry: Geometry  # It is faster to read than torch's properties.
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
     def over(
-        storage: ShardedStorage, like: torch.Tensor, cast: _Cast | None = None
+        storage: ShardedStorage, geometry: Geometry, cast: _Cast | None = None
     ) -> ShardedTensor:
-        """Returns a view of `storage` with the dtype, shape, strides and offset of `like`."""
+        """Returns a view of `storage`, or of its `cast`."""
+        shape, strides, offset, dtype = geometry
         tensor: ShardedTensor = torch.Tensor._make_wrapper_subclass(
-            ShardedTensor,
-            like.shape,
-            like.stride(),
-            like.storage_offset(),
-            dtype=like.dtype,
-            device=storage.device,
+            ShardedTensor, shape, strides, offset, dtype=dtype, device=storage.device
         )
         torch._C._set_throw_on_mutable_data_ptr(tensor)
         tensor.backing = storage
         tensor._cast = cast
+        tensor._geometry = geometry
         return tensor
 
     @staticmethod
@@ -86,7 +93,9 @@ class ShardedTensor(torch.Tensor):
             if not fits or not memory.resizable():  # A mapped file would stay in memory.
                 values = torch.empty_like(own, device=device).copy_(values)
             data = values.detach().as_strided((own.numel(),), (1,)).view(torch.uint8)
-        return ShardedTensor.over(ShardedStorage(group, owner, like, device, data), like)
+        return ShardedTensor.over(
+            ShardedStorage(group, owner, like, device, data), Geometry.of(like)
+        )
 
     @staticmethod
     def in_place_of(group: ShardGroup, owner: int, tensor: torch.Tensor) -> ShardedTensor:
@@ -115,13 +124,14 @@ class ShardedTensor(torch.Tensor):
 
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
-        if rest := data.numel() % self.itemsize:  # It views the storage as a wider dtype.
+        shape, strides, offset, dtype = self._geometry
+        if rest := data.numel() % dtype.itemsize:  # It views the storage as a wider dtype.
             data = data[:-rest]
-        return data.view(self.dtype).as_strided(self.shape, self.stride(), self.storage_offset())
+        return data.view(dtype).as_strided(shape, strides, offset)
 
     def laid_out_like(self, like: torch.Tensor) -> ShardedTensor:
         """Returns another view of the same bytes."""
-        return ShardedTensor.over(self.backing, like, self._cast)
+        return ShardedTensor.over(self.backing, Geometry.of(like), self._cast)
 
     def local(self) -> torch.Tensor | None:
         """Returns this worker's part as an ordinary tensor, or None if it is no owner."""
@@ -142,6 +152,7 @@ class ShardedTensor(torch.Tensor):
         torch.Tensor.data.__set__(self, other)  # type: ignore[attr-defined]
         self.backing = other.backing
         self._cast = other._cast
+        self._geometry = other._geometry
 
     data = property(torch.Tensor.data.__get__, _become)  # type: ignore[attr-defined]
 
@@ -226,18 +237,18 @@ def _sharded(tensors: list[torch.Tensor]) -> list[ShardedTensor]:
 
 
 @functools.cache
-def _written_arguments(func: Any) -> list[tuple[int, str]]:
+def _written_arguments(func: OpOverload) -> list[tuple[int, str]]:
     arguments = enumerate(func._schema.arguments)
     return [(i, each.name) for i, each in arguments if each.alias_info and each.alias_info.is_write]
 
 
-def _written(func: Any, args: Any, kwargs: Any) -> list[torch.Tensor]:
+def _written(func: OpOverload, args: Any, kwargs: Any) -> list[torch.Tensor]:
     places = _written_arguments(func)
     return tensors_in([args[i] if i < len(args) else kwargs.get(name) for i, name in places])
 
 
 @functools.cache
-def _rule_for(func: Any) -> Callable[[Any, Any, Any], Any]:
+def _rule_for(func: OpOverload) -> Callable[[Any, Any, Any], Any]:
     if func.is_view and func.has_kernel_for_dispatch_key(_COMPOSITE):
         # Inference mode does not take `reshape` or `to` apart, which may copy.
         return lambda func, args, kwargs: func._op_dk(_COMPOSITE, *args, **kwargs)
@@ -249,27 +260,52 @@ def _rule_for(func: Any) -> Callable[[Any, Any, Any], Any]:
         return _view_in_place
     if _OVER_LISTS.match(func.__name__):
         return _for_each
-    return _compute if _written_arguments(func) or func is _aten._to_copy.default else _read
+    if func is _aten._to_copy.default:
+        return _to_copy
+    return _compute if _written_arguments(func) else _read
 
 
-def _read(func: Any, args: Any, kwargs: Any) -> Any:
+def _read(func: OpOverload, args: Any, kwargs: Any) -> Any:
     """The short way for most operators of a pass, which only read their weights."""
-    sharded = _sharded(args)
-    if not sharded or not sharded[0].backing.group.in_wave:
-        return _compute(func, args, kwargs)
-    return func(*map(full_tensor, args), **kwargs)
+    for each in args:
+        if type(each) is ShardedTensor and each.backing.group.in_wave:
+            return func(*map(full_tensor, args), **kwargs)
+    return _compute(func, args, kwargs)
 
 
-def _view(func: Any, args: Any, kwargs: Any) -> Any:
+def _to_copy(func: OpOverload, args: Any, kwargs: Any) -> Any:
+    """In an item, the cast of a whole tensor to a narrower dtype is left to its owner."""
+    (tensor,) = args
+    storage = tensor.backing
+    shape, strides, _, source = tensor._geometry
+    target = kwargs.get("dtype") or source
+    if (
+        storage.group.in_wave
+        and tensor._cast is None
+        and target.is_floating_point
+        and target.itemsize < source.itemsize
+        and tensor.nbytes == storage.size
+        and (tensor.is_contiguous() or strides == on_meta(torch.empty_like, tensor).stride())
+        and kwargs.get("device") in (None, storage.device)
+        and kwargs.get("memory_format") in (None, torch.preserve_format)
+    ):
+        geometry = Geometry(shape, strides, 0, target)
+        return ShardedTensor.over(storage, geometry, _Cast(source, target))
+    return _compute(func, args, kwargs)
+
+
+def _view(func: OpOverload, args: Any, kwargs: Any) -> Any:
     base = args[0]
     if torch.is_inference_mode_enabled() != base.is_inference():
         with torch.inference_mode(base.is_inference()):
             return _view(func, args, kwargs)
+    if func is _aten.t.default or func is _aten.detach.default:  # Most views in a pass are these.
+        return ShardedTensor.over(base.backing, geometry_after(func, base._geometry), base._cast)
     views = on_meta(func, *args, **kwargs)
     return map_tensors(base.laid_out_like, views)
 
 
-def _view_in_place(func: Any, args: Any, kwargs: Any) -> Any:
+def _view_in_place(func: OpOverload, args: Any, kwargs: Any) -> Any:
     target = args[0]
     if isinstance(target, ShardedTensor) and func is _aten.set_.source_Tensor:
         target._become(args[1])
@@ -280,7 +316,7 @@ def _view_in_place(func: Any, args: Any, kwargs: Any) -> Any:
     return target
 
 
-def _for_each(func: Any, args: Any, kwargs: Any) -> Any:
+def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
     """An update or a norm runs once on each owner, and anything else one tensor at a time."""
     count = len(args[0])
     lists = {i for i, x in enumerate(args) if isinstance(x, (list, tuple)) and len(x) == count}
@@ -295,13 +331,24 @@ def _for_each(func: Any, args: Any, kwargs: Any) -> Any:
         by_index = dict(zip(itertools.chain(*batches), norms))
         return [by_index[index] for index in range(count)]
     results: list[torch.Tensor] = []
-    for some in map(chosen, batches or [[index] for index in range(count)]):
+    written = lists & {index for index, _ in _written_arguments(func)}
+    rest = [None if index in lists else each for index, each in enumerate(args)]
+    # Unless the other arguments must travel, another owner's update is only counted here.
+    is_separable = batches and not (
+        _written(func, rest, kwargs) or _sharded(tensors_in((rest, kwargs)))
+    )
+    for indices in batches or [[index] for index in range(count)]:
+        if is_separable and args[0][indices[0]].backing.is_remote:
+            for argument, index in itertools.product(written, indices):
+                args[argument][index].backing.version += 1
+            continue
+        some = chosen(indices)
         is_sharded = batches or _sharded(tensors_in((some, kwargs)))
         results += tensors_in(_compute(func, some, kwargs) if is_sharded else func(*some, **kwargs))
     return results if func._schema.returns else None
 
 
-def _by_owner(func: Any, args: Any, lists: set[int]) -> list[list[int]]:
+def _by_owner(func: OpOverload, args: Any, lists: set[int]) -> list[list[int]]:
     """Groups the indices of the `lists` among `args`, if their owners can compute each alone."""
     must_be_sharded = {0, *(index for index, _ in _written_arguments(func))}
     owners = list(map(owner_of, args[0]))
@@ -320,7 +367,7 @@ def _by_owner(func: Any, args: Any, lists: set[int]) -> list[list[int]]:
     return list(batches.values())
 
 
-def _norms(func: Any, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
+def _norms(func: OpOverload, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
     """Returns ordinary tensors, for which each owner sends one vector."""
     vectors = []
     for args in batches:
@@ -333,7 +380,7 @@ def _norms(func: Any, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
     return [norm for vector in fetched for norm in vector.unbind()]
 
 
-def _compute(func: Any, args: Any, kwargs: Any) -> Any:
+def _compute(func: OpOverload, args: Any, kwargs: Any) -> Any:
     tensors = tensors_in((args, kwargs))
     written = _written(func, args, kwargs)
     sharded = _sharded(tensors)
@@ -382,7 +429,7 @@ def _compute(func: Any, args: Any, kwargs: Any) -> Any:
     return result
 
 
-def _side_results(func: Any, written: list[torch.Tensor]) -> list[torch.Tensor]:
+def _side_results(func: OpOverload, written: list[torch.Tensor]) -> list[torch.Tensor]:
     """Returns the ordinary tensors that an update of larger sharded ones also writes, such as a
     scaler's flag or an 8-bit optimizer's scales. The owner sends these instead of the operands."""
     targets = _sharded(written)
@@ -394,7 +441,11 @@ def _side_results(func: Any, written: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _compute_sliced(
-    func: Any, args: Any, kwargs: Any, tensors: list[torch.Tensor], written: list[torch.Tensor]
+    func: OpOverload,
+    args: Any,
+    kwargs: Any,
+    tensors: list[torch.Tensor],
+    written: list[torch.Tensor],
 ) -> Any:
     sharded = _sharded(tensors)
     first = next(each for each in sharded if len(each.backing.owners) > 1)
@@ -452,10 +503,12 @@ def _result_on(
 
 
 def _compute_in_item(
-    func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], targets: list[ShardedTensor]
+    func: OpOverload,
+    args: Any,
+    kwargs: Any,
+    sharded: list[ShardedTensor],
+    targets: list[ShardedTensor],
 ) -> Any:
-    if func is _aten._to_copy.default and (cast := _lazy_cast(args[0], kwargs)) is not None:
-        return cast
     data = _bytes_of(sharded)
     before = {id(each): bytes_ for each, bytes_ in zip(sharded, data)} if targets else {}
     after = {id(each): before[id(each)].clone() for each in targets}
@@ -470,7 +523,7 @@ def _compute_in_item(
 
 
 def _run(
-    func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor], data: list[torch.Tensor]
+    func: OpOverload, args: Any, kwargs: Any, sharded: list[ShardedTensor], data: list[torch.Tensor]
 ) -> Any:
     plain = {id(each): each.within(bytes_) for each, bytes_ in zip(sharded, data)}
     args, kwargs = map_tensors(lambda each: plain.get(id(each), each), (args, kwargs))
@@ -478,7 +531,9 @@ def _run(
     return next((each for each in sharded if plain[id(each)] is result), result)
 
 
-def _run_on(owner: int, func: Any, args: Any, kwargs: Any, sharded: list[ShardedTensor]) -> Any:
+def _run_on(
+    owner: int, func: OpOverload, args: Any, kwargs: Any, sharded: list[ShardedTensor]
+) -> Any:
     group = sharded[0].backing.group
     is_here = owner == group.rank
     if all(each.backing.owner == owner for each in sharded):
@@ -487,17 +542,3 @@ def _run_on(owner: int, func: Any, args: Any, kwargs: Any, sharded: list[Sharded
         found = group.fetch([each.part for each in sharded] if is_here else ())
         data = [found.get(each.part) for each in sharded]
     return _run(func, args, kwargs, sharded, data) if is_here else None
-
-
-def _lazy_cast(tensor: ShardedTensor, options: dict[str, Any]) -> ShardedTensor | None:
-    dtype = options.get("dtype") or tensor.dtype
-    like = on_meta(torch.empty_like, tensor, dtype=dtype)
-    is_lazy = (
-        tensor._cast is None
-        and dtype.is_floating_point
-        and dtype.itemsize < tensor.dtype.itemsize
-        and (tensor.nbytes, tensor.stride()) == (tensor.backing.size, like.stride())
-        and options.get("device") in (None, tensor.device)
-        and options.get("memory_format") in (None, torch.preserve_format)
-    )
-    return ShardedTensor.over(tensor.backing, like, _Cast(tensor.dtype, dtype)) if is_lazy else None

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Any
 
 import torch
+from torch._ops import OpOverload
 
 _EXACT = re.compile(
     r"(_foreach_)?(clone|copy|_to_copy|fill|zero|(empty|zeros|ones|full)_like)_?\.",
@@ -16,7 +16,7 @@ _VECTOR = 64  # elements; every CPU's vector loop takes a divisor of it at a tim
 _GRAIN = 32768  # at::internal::GRAIN_SIZE
 
 
-def runs_by_slice(func: Any, tensor: torch.Tensor, slices: int) -> bool:
+def runs_by_slice(func: OpOverload, tensor: torch.Tensor, slices: int) -> bool:
     """A CPU may round the tail of a vector loop differently, so there must be none."""
     is_exact, is_pointwise = _kind_of(func)
     if is_exact or not is_pointwise:
@@ -25,7 +25,7 @@ def runs_by_slice(func: Any, tensor: torch.Tensor, slices: int) -> bool:
 
 
 @functools.cache
-def _kind_of(func: Any) -> tuple[bool, bool]:
+def _kind_of(func: OpOverload) -> tuple[bool, bool]:
     is_pointwise = torch.Tag.pointwise in func.tags or bool(_OVER_LISTS.match(func.__name__))
     is_random = torch.Tag.nondeterministic_seeded in func.tags
     return bool(_EXACT.match(func.__name__)), is_pointwise and not is_random

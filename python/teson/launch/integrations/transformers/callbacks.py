@@ -18,12 +18,15 @@ from transformers.trainer_callback import (
     DefaultFlowCallback,
     PrinterCallback,
     TrainerCallback,
+    TrainerControl,
+    TrainerState,
 )
+from transformers.training_args import TrainingArguments
 
 from teson.launch import StateDict, current
 from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
-from teson.launch.state.values import as_data, change_marker, restore
+from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
 
 from .trackers import Trackers, is_tracker
 
@@ -33,16 +36,35 @@ _BEGINNING = ("on_init_end", "on_train_begin")
 _UNSYNCHRONIZED = ("on_init_end", "on_substep_end", "on_prediction_step")
 
 
-def _handles(callback: Any, event: str) -> bool:
+def _handles(callback: TrainerCallback, event: str) -> bool:
     return getattr(getattr(callback, event, None), "__func__", None) is not getattr(
         TrainerCallback, event, 0
     )
 
 
+def _state_in(event: str, callback: TrainerCallback) -> Attributes:
+    """Leaves long lists to the census, which is quicker, unless the callback handles the event."""
+    attributes = getattr(callback, "__dict__", {})
+    if not _handles(callback, event):
+        attributes = {
+            name: value
+            for name, value in attributes.items()
+            if type(value) is not list or len(value) <= SAMPLED_ABOVE
+        }
+    return attributes_of(attributes)
+
+
 class LineProgressCallback(PrinterCallback):
     """Takes the place of the progress bar, since the run has a progress line of its own."""
 
-    def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **details: Any) -> None:
+    def on_log(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        logs: Any = None,
+        **details: Any,
+    ) -> None:
         # Unlike the bar, its base class would remove "total_flos" from everybody's logs.
         super().on_log(args, state, control, dict(logs), **details)
 
@@ -65,13 +87,22 @@ class JobCallbackHandler(CallbackHandler):
         self.epoch_start: StateDict = {}
         self.entering: StateDict | None = None
 
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **details: Any) -> Any:
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **details: Any
+    ) -> Any:
         vars(state).update(self.entering or {})
         self.epoch_start = {"epoch": state.epoch, "global_step": state.global_step}
         self.entering = None
         return super().on_epoch_begin(args, state, control, **details)
 
-    def call_event(self, event: str, args: Any, state: Any, control: Any, **details: Any) -> Any:
+    def call_event(
+        self,
+        event: str,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **details: Any,
+    ) -> Any:
         runner = current.runner()
         callbacks = [each for each in self.callbacks if _handles(each, event)]
         call = partial(self._call, callbacks, event, args, state, control, details)
@@ -82,7 +113,7 @@ class JobCallbackHandler(CallbackHandler):
             is_silent = runner.defers_to_leader and event in _REPORTING
             return control if is_silent else call()
         if event in _REPORTING:
-            self._report(call, state, control, details)
+            self._report(event, call, state, control, details)
             return control
         with runner.locally(event, replicated=True):
             control = call(is_everywhere=True)
@@ -94,12 +125,12 @@ class JobCallbackHandler(CallbackHandler):
 
     def _call(
         self,
-        callbacks: list[Any],
+        callbacks: list[TrainerCallback],
         event: str,
-        args: Any,
-        state: Any,
-        control: Any,
-        details: Any,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        details: dict[str, Any],
         is_everywhere: bool = False,
     ) -> Any:
         runner = current.runner()
@@ -108,7 +139,7 @@ class JobCallbackHandler(CallbackHandler):
         if runner.is_local and not runner.is_in_item:
             is_main = not runner.defers_to_leader
 
-        def tell(listeners: list[Any], name: str, **keywords: Any) -> Any:
+        def tell(listeners: list[TrainerCallback], name: str, **keywords: Any) -> Any:
             handler = copy.copy(self)
             handler.callbacks = listeners
             return super(JobCallbackHandler, handler).call_event(
@@ -135,19 +166,30 @@ class JobCallbackHandler(CallbackHandler):
                     tell(trackers, event, **details)
         return control
 
-    def _report(self, call: Callable[[], Any], state: Any, control: Any, details: Any) -> None:
+    def _report(
+        self,
+        event: str,
+        call: Callable[[], Any],
+        state: TrainerState,
+        control: TrainerControl,
+        details: dict[str, Any],
+    ) -> None:
+        """Makes the `call` of an event on the leader, and gives all workers its changes."""
         first_line = max(len(state.log_history) - 1, 0)
         has_run_here = False
+
+        def states() -> list[Attributes]:
+            return [_state_in(event, each) for each in self.own_callbacks()]
 
         def report() -> StateDict:
             nonlocal has_run_here
             has_run_here = True
             mark = partial(change_marker, held=[])
-            before = [{name: mark(v) for name, v in each.items()} for each in self.own_state()]
+            before = [{name: mark(v) for name, v in each.items()} for each in states()]
             flags = vars(call())
             changed = [
                 {name: value for name, value in now.items() if mark(value) != old.get(name)}
-                for now, old in zip(self.own_state(), before)
+                for now, old in zip(states(), before)
             ]
             return {
                 "control": flags,
@@ -167,7 +209,7 @@ class JobCallbackHandler(CallbackHandler):
             restore(value, result["details"][name])
         self.load_own_state(result["callbacks"])
 
-    def own_callbacks(self) -> list[Any]:
+    def own_callbacks(self) -> list[TrainerCallback]:
         return [each for each in self.callbacks if not is_tracker(each)]
 
     def own_state(self) -> list[Attributes]:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
+from traceback import walk_stack
+from types import FrameType
 from typing import Any, Callable
 
 import torch
 
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import MixinBase, files
-from teson.launch.step.rounds import RoundKind
+from teson.launch.runtime.call_site import is_adapted, location
+from teson.launch.step.rounds import RoundKind, is_power_of_two
+from teson.launch.tensor.gradient_use import observing_gradients
 
 from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
 from .losses import mirrored
@@ -21,7 +26,7 @@ _JOINING = "the job's state"  # in the place of a checkpoint to resume from
 
 
 def _on_leader(name: str) -> Callable[..., Any]:
-    def method(self: Any, *arguments: Any, **keywords: Any) -> Any:
+    def method(self: Any, *arguments: Any, **keywords: object) -> Any:
         call = getattr(super(DistributedStepMixin, self), name)
         return files.on_leader(lambda: call(*arguments, **keywords))
 
@@ -60,10 +65,10 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
     def _teson(self) -> TrainerRun:
         return TrainerRun(self)
 
-    def hyperparameter_search(self, *_: Any, **__: Any) -> None:
+    def hyperparameter_search(self, *_: object, **__: object) -> None:
         raise Refusal("`teson launch` does not support hyperparameter_search(); launch each trial")
 
-    def _init_training_state(self, *arguments: Any, **keywords: Any) -> Any:
+    def _init_training_state(self, *arguments: object, **keywords: object) -> Any:
         start = super()._init_training_state(*arguments, **keywords)
         saved = self._teson.saved
         return (saved["epoch"], saved["batches"]) if saved else start
@@ -80,7 +85,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
 
-    def get_train_dataloader(self, *arguments: Any, **keywords: Any) -> Any:
+    def get_train_dataloader(self, *arguments: object, **keywords: object) -> Any:
         """Some trainers skip batches by making a new loader, once the epoch has begun."""
         run = self._teson
         loader = super().get_train_dataloader(*arguments, **keywords)
@@ -93,12 +98,16 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
         return skip_batches(super().get_resumed_dataloader, dataloader, num_batches)
 
-    def _load_rng_state(self, checkpoint: Any) -> None:
+    def _load_rng_state(self, checkpoint: str | None) -> None:
         if checkpoint is not _JOINING:
             super()._load_rng_state(checkpoint)
 
     def get_batch_samples(
-        self, epoch_iterator: Any, num_batches: int, *others: Any, **keywords: Any
+        self,
+        epoch_iterator: Iterator[object],
+        num_batches: int,
+        *others: object,
+        **keywords: object,
     ) -> Any:
         """Begins the step before a subclass sees its batches, since it may use the model then."""
         run = self._teson
@@ -116,7 +125,9 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         run.batches += run.lookahead.taken - taken
         return batches, count
 
-    def training_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
+    def training_step(
+        self, model: torch.nn.Module, inputs: object, *others: object, **keywords: object
+    ) -> Any:
         """A step's first call computes all its microbatches. The others hand out their losses."""
         runner = current.runner()
         run = self._teson
@@ -135,15 +146,36 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             run.microbatches = []
             gradient_state = self.accelerator.gradient_state
             syncs = gradient_state.sync_gradients
+            is_watched = len(batches) > 1 and is_power_of_two(self.state.global_step)
 
             def compute(number: int) -> Any:
                 gradient_state._set_sync_gradients(number + 1 == len(batches))
-                return step(model, batches[number], *others, **keywords)
+                with observing_gradients(self._teson_note_use) if is_watched else nullcontext():
+                    return step(model, batches[number], *others, **keywords)
 
             losses = self._teson_divide(RoundKind.accumulate, compute, batches)
             run.losses = collections.deque(mirrored(losses))
             gradient_state._set_sync_gradients(syncs)
         return run.losses.popleft()
+
+    def _teson_note_use(self, parameter: torch.Tensor, _: object, frame: FrameType) -> None:
+        """Has the leader name a line that uses `.grad`, as adversarial training and SAM do."""
+        calls = self._teson.calls
+        if calls is None or parameter not in current.runner().registry.index_of_round().names:
+            return
+        places = (location(each) for each, _ in walk_stack(frame) if not is_adapted(each))
+        place = next((each for each in places if not each.startswith("<")), location(frame))
+        call = DeferredCall(("_teson_name_use",), "call", place)
+        if parameter.requires_grad and call not in calls:
+            calls.append(call)
+
+    def _teson_name_use(self, place: str) -> None:
+        current.runner().workers.warn_once(
+            [place],
+            "reads or clears .grad within a microbatch, where it holds only that microbatch's "
+            "gradient. Under plain Python it also holds the earlier ones', so results may differ. "
+            "If that matters, use `teson torchrun`",
+        )
 
     def floating_point_ops(self, inputs: Any) -> Any:
         """Trainer walks the model for each microbatch, and here it sees those of all workers."""
@@ -202,7 +234,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
                 self.log(logs)
         return [result["loss"] for result in results]
 
-    def evaluation_loop(self, dataloader: Any, *others: Any, **keywords: Any) -> Any:
+    def evaluation_loop(self, dataloader: Any, *others: object, **keywords: object) -> Any:
         run = self._teson
         seed_batches(dataloader, self.state.global_step, is_joining=False)
         if (dataset := seeded_dataset(dataloader)) is not None and dataset.has_state:
@@ -220,7 +252,9 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             self.preprocess_logits_for_metrics = run.preprocess
             run.windows, run.preprocess = outer
 
-    def prediction_step(self, model: Any, inputs: Any, *others: Any, **keywords: Any) -> Any:
+    def prediction_step(
+        self, model: torch.nn.Module, inputs: object, *others: object, **keywords: object
+    ) -> Any:
         run = self._teson
         step = super().prediction_step
         windows = run.windows
@@ -245,7 +279,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             windows.set_last(windows.window[0][1])
         return windows.results.pop(0)
 
-    def log(self, logs: dict[str, Any], *others: Any, **keywords: Any) -> None:
+    def log(self, logs: dict[str, Any], *others: object, **keywords: object) -> None:
         runner = current.runner()
         run = self._teson
         if run.calls is not None:
@@ -255,7 +289,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         if isinstance(logs.get("eval_loss"), float) and not runner.script.position.target:
             runner.workers.report_validation_loss(logs["eval_loss"])
 
-    def _save_checkpoint(self, *arguments: Any, **keywords: Any) -> None:
+    def _save_checkpoint(self, *arguments: object, **keywords: object) -> None:
         save = super()._save_checkpoint
         self.store_flos()
 

@@ -1,0 +1,55 @@
+"""Observes where a script reads or assigns the `.grad` of parameters."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import Callable, Optional
+
+import torch
+
+from .sharded_tensor import ShardedTensor
+
+# It gets the parameter, the gradient that is read or assigned, and the code that does so.
+Observer = Callable[[torch.Tensor, Optional[torch.Tensor], FrameType], None]
+
+GRAD = vars(torch._C.TensorBase)["grad"]  # the attribute itself, which is not observed
+_CLASSES = torch.nn.Parameter, ShardedTensor
+_MACHINERY = "teson.", "torch._", "torch.fx."  # our own code, and torch's compiler
+_observers: list[Observer] = []
+
+
+def _notify(parameter: torch.Tensor, gradient: torch.Tensor | None) -> None:
+    frame = sys._getframe(2)
+    is_conversion = frame.f_code is torch.nn.Module._apply.__code__  # as by Module.to()
+    if not is_conversion and not frame.f_globals.get("__name__", "").startswith(_MACHINERY):
+        for observer in _observers:
+            observer(parameter, gradient, frame)
+
+
+def _read(parameter: torch.Tensor) -> object:
+    gradient = GRAD.__get__(parameter)
+    _notify(parameter, gradient)
+    return gradient
+
+
+def _assign(parameter: torch.Tensor, gradient: torch.Tensor | None = None) -> None:
+    _notify(parameter, gradient)
+    GRAD.__set__(parameter, gradient)
+
+
+@contextmanager
+def observing_gradients(observer: Observer) -> Iterator[None]:
+    """Changing a class empties Python's caches, so this is not for every step. It may be nested."""
+    _observers.append(observer)
+    for cls in _CLASSES:
+        cls.grad = property(_read, _assign, _assign)  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        _observers.pop()
+        if not _observers:
+            for cls in _CLASSES:
+                del cls.grad

@@ -1,0 +1,129 @@
+"""Gradients travel in buckets, and each parameter still gets what autograd alone would give it."""
+
+import pytest
+from launching import SCRIPTS, launch, plain
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
+
+# Small integers make every sum exact, in any order and dtype.
+MIXED = """
+import random, torch, teson
+choice = random.Random(0)
+def make():
+    shape = choice.choice([(), (0,), (5,), *[(16,), (8, 4), (256, 256)] * 4, (600, 512)])
+    values = torch.zeros(shape, dtype=choice.choice([torch.float32, torch.bfloat16]))
+    return torch.nn.Parameter(values.t() if choice.random() < 0.3 else values)
+job, model = teson.join(), torch.nn.ParameterList(make() for _ in range(60))
+job.keep(model=model)
+def backward(weights, seed):
+    torch.manual_seed(seed)
+    used = random.Random(seed).sample(list(weights), len(weights) - 30 * (step % 4 == 3))
+    sum((each * torch.randint(-4, 5, each.shape)).sum() for each in used).backward()
+for step in job.steps(range(9)):
+    if step % 3 != 2:
+        model.zero_grad()
+    if step % 3 == 1:
+        model[choice.randrange(60)].requires_grad_(False)
+        model[choice.randrange(60)] = make()
+        model.append(make())
+    twins = [each.detach().requires_grad_(each.requires_grad) for each in model]
+    for twin, each in zip(twins, model):
+        twin.grad = None if each.grad is None else each.grad.clone()
+    seeds = range(4 * step, 4 * step + 4)
+    for seed in seeds:
+        backward(twins, seed)
+    job.accumulate(lambda seed: backward(model, seed), seeds)
+    for twin, each in zip(twins, model):
+        torch.testing.assert_close(each.grad, twin.grad, rtol=0, atol=0, check_stride=True)
+        assert each.grad is None or each.grad.untyped_storage().nbytes() == each.nbytes
+print("compared up to step", step)
+"""
+COMPARED = """
+import collections, torch
+from teson.launch.state.comparison import ComparedState
+from teson.launch.state.model_index import ModelIndex
+def digests(state):
+    by_step = [ComparedState({"state": state}, ModelIndex({}), step) for step in range(8)]
+    return [each.outlines | each.tensor_digests(all_tensors=False) for each in by_step]
+sizes = [1] * 16 + [3] * 16 + [8] * 16 + [20000]
+state = {index: {"sum": torch.randn(size), "count": 3} for index, size in enumerate(sizes)}
+before = digests(state)
+for entry in state.values():
+    for byte in (0, -1):
+        entry["sum"].view(torch.uint8)[byte] ^= 128
+        assert digests(state) != before
+        entry["sum"].view(torch.uint8)[byte] ^= 128
+# A restart may load the same values into other classes.
+state[40] = collections.UserDict(sum=torch.nn.Parameter(state[40]["sum"]), count=3)
+assert digests(collections.OrderedDict(state)) == before
+assert digests(state | {32: state[40], 40: state[32]}) != before
+assert digests(state | {2: {"sum": 3, "count": state[2]["sum"]}}) != before
+assert digests(state | {2: state[2] | {"count": 4}}) != before
+
+# Checksums are stored, so they follow their definition however tensors are batched.
+from teson.launch.state.values import checksums
+tensors = [torch.ones(4, 2)[:1, 1], torch.randn(9)[1:], torch.randn(3, 4).t(), torch.randn(4, 3)]
+for dtype in (torch.float16, torch.float8_e4m3fn, torch.bool, torch.complex64):
+    tensors += [torch.randn(size).to(dtype) for size in ((), (), 0, 3, 3, 13, 13, 16, 16, 70001)]
+with torch.autocast("cpu"):
+    for tensor, found in zip(tensors, checksums(tensors), strict=True):
+        copy = tensor.flatten().clone(memory_format=torch.contiguous_format)
+        raw = bytes(copy.view(torch.uint8).tolist())
+        words = [int.from_bytes(raw[at : at + 8], "little") for at in range(0, len(raw) - 7, 8)]
+        assert (sum(words) + sum(raw[8 * len(words) :]) - found) % 2**64 == 0
+"""
+CLIPPED = """
+import torch, teson
+job, model = teson.join(), torch.nn.Linear(1024, 512, bias=False)
+job.keep(model=model)
+def backward(scale):
+    (model.weight * scale).sum().backward()
+    if model.weight.grad.max() > 2:
+        model.weight.grad.data.clamp_(max=2)
+for step in job.steps(range(5)):
+    job.accumulate(backward, [step, step])
+print("sum", model.weight.grad.unique().item())
+"""
+SUBCLASS = """import transformers, tiny_trainer
+class Subclass(transformers.Trainer):
+    def training_step(self, model, *others):
+        {}
+        return super().training_step(model, *others)
+transformers.Trainer = Subclass
+tiny_trainer.make(gradient_accumulation_steps=2, max_steps=2).train()
+"""
+
+
+@pytest.mark.parametrize("lanes", [2, 4])
+def test_parameters_of_all_kinds_that_come_and_go(case, lanes):
+    (case.folder / "a.py").write_text(MIXED)
+    run = launch(case, "run", ["a.py"], replicas=2, sets=[f"batch.lanes={lanes}"])
+    assert "compared up to step 8" in run.text(), run.text()
+
+
+def test_a_microbatch_may_change_its_gradient_through_data(case):
+    (case.folder / "a.py").write_text(CLIPPED)
+    text = launch(case, "run", ["a.py"], replicas=2).text()
+    assert f"sum {2.0 * (0 + 1 + 2 + 2 + 2)}" in text, text
+
+
+def test_eight_steps_compare_every_bit_of_the_state(case):
+    (case.folder / "a.py").write_text(COMPARED)
+    plain(case, ["a.py"])
+
+
+@pytest.mark.forks("transformers")
+@pytest.mark.parametrize(
+    ("line", "layout", "is_named"),
+    [
+        pytest.param("model.zero_grad()", "--replicas=1", True, id="clears"),
+        pytest.param("self.optimizer.zero_grad()", "--shards=2", True, id="clears_shards"),
+        pytest.param("print(model[0].bias.grad)", "--replicas=2", True, id="reads"),
+        pytest.param("model.float()", "--replicas=2", False, id="converts"),
+    ],
+)
+def test_a_training_step_that_uses_grad_is_named(case, line, layout, is_named):
+    (case.folder / "a.py").write_text(SUBCLASS.format(line))
+    (case.folder / "tiny_trainer.py").symlink_to(SCRIPTS / "tiny_trainer.py")
+    text = launch(case, "run", ["a.py"], replicas=None, options=[layout]).text()
+    assert text.count("`a.py:4` reads or clears .grad") == text.count(".grad ") == is_named, text

@@ -131,9 +131,9 @@ def test_the_check_finds_state_that_is_not_kept(case):
     good = launch(case, "good", loop("dropout"), replicas=2, options=["--check"])
     assert "check passed" in good.text() and not list(case.folder.glob("good.*")), good.text()
     bad = launch(case, "bad", loop("unkept_count"), options=["--check", "--steps=99"], status=2)
-    assert "check failed" in bad.text() and "in the state of optimizers[0]" in bad.text(), (
-        bad.text()
-    )
+    # The count sets the learning rate, which has no effect on AdamW's moments in that step.
+    parts = "in the tensors of model, the tensors of ema, the state of optimizers[0] from"
+    assert "check failed" in bad.text() and parts in bad.text(), bad.text()
 
 
 @pytest.mark.cold

@@ -41,6 +41,14 @@ def test_generated_trainers(case):
         print(plain(case, [SCRIPTS / "generated_trainers.py", first, 50]), flush=True)
 
 
+def test_a_meter_that_each_stage_makes_on_first_use(case):
+    assert "{'equal': 1}" in plain(case, [SCRIPTS / "generated_trainers.py", 202856, 1])
+
+
+def test_an_object_that_was_replaced_only_once_before_a_restart_is_named(case):
+    assert "{'named': 1}" in plain(case, [SCRIPTS / "generated_trainers.py", 2056, 1])
+
+
 def test_every_tuner_of_peft(case):
     print(plain(case, [SCRIPTS / "peft_tuners.py"]))
 
@@ -104,6 +112,55 @@ print("RESULT", sums.values)
     kill = ["kill:replica=0,step=3"]
     text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, inject=kill).text()
     assert result_in(text) == [[8, 16]] and "is back" in text, text
+
+
+@pytest.mark.forks("torch")
+@pytest.mark.parametrize("layout", ["--replicas=2", "--shards=2"])
+def test_logs_that_all_workers_have_opened(case, layout):
+    code = """
+import os
+once, guarded, everyone, mixed = logs = [open(name, "w") for name in "abcd"]
+status = open("status", "w")
+for log in logs:
+    print(0, file=log)
+for n in job.steps(range(1, 15)):
+    step()
+    job.once(lambda: print(n, file=once) or print("a longer line", file=mixed))
+    if int(os.environ.get("RANK", 0)) == 0:
+        print(n, file=guarded)
+    print(n, file=everyone), print(n, file=mixed)
+    print(n, file=status), status.seek(0)
+for log in logs:
+    log.close()
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=3"]}
+    first = launch(case, "run", ["a.py"], options=["--steps=10"], **kill).text()
+    assert (case.folder / "status").read_text() == "10\n"
+    second = launch(case, "run", ["a.py"], replicas=None, options=[layout]).text()
+    for name in "abc":
+        assert (case.folder / name).read_text().split() == list(map(str, range(15))), name
+    for text in (first, second):
+        assert set(re.findall("different text to '(.*?)'", text)) == {"d"}, text
+        assert "teson: `" not in text and "not restored" not in text, text
+
+
+@pytest.mark.forks("torch")
+def test_a_late_worker_does_not_truncate_the_header_of_a_log(case):
+    code = """
+import time
+for epoch in job.steps(range(2)):
+    time.sleep(0 if teson.launch.current.runner().workers.leads else 0.7)
+    with open("log", "w") as log:
+        if teson.launch.current.runner().workers.leads:
+            print("header", file=log)
+        for n in job.steps(range(2)):
+            step()
+            job.once(lambda: print(n, file=log))
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    launch(case, "run", ["a.py"], replicas=2)
+    assert (case.folder / "log").read_text().split() == ["header", "0", "1"]
 
 
 def test_a_count_that_will_change_the_loss_is_refused_at_once(case):

@@ -204,12 +204,14 @@ def secrets_are_neither_settings_nor_state():
         "uri": "https://user:FAKE@host/a?sig=FAKE",
         "words": ["--api-key", "FAKE", "HF_TOKEN=FAKE"],
         "max_tokens": 5,
+        "eos_token": "</s>",
     }
     assert dict(settings._flattened("", job)) == {
         "judges": "[{'top_k': 3}]",
         "uri": "https://***@host/a?***",
         "words": "['--api-key', '***', 'HF_TOKEN=***']",
         "max_tokens": "5",
+        "eos_token": "</s>",
     }
     census = Census(lambda: {"environment": os.environ})
     census.update()

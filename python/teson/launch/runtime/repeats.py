@@ -1,7 +1,8 @@
 """Keeps code that only runs again from touching the files of its first run.
 
-That is a guarded block which the other workers repeat, and all that a restarted worker runs on its
-way to the saved step. Such changes are left out. Undoing them later would not do, since other
+Such code is a guarded block which the other workers repeat, and all that a restarted worker runs on
+its way to the saved step. The files that it must not change are *spared*: writes to them are
+diverted, and removals and renames are left out. Undoing the changes later would not do, since other
 workers are using the files meanwhile.
 """
 
@@ -10,28 +11,31 @@ from __future__ import annotations
 import os
 import shutil
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import IO, Any
 
 from teson.common.file_events import muted
-from teson.launch.compat import PYTHON
+from teson.launch import FilePath
+from teson.launch.compat import PYTHON, Original
 
-from . import mappings, private_copies
+from . import mappings, open_logs, private_copies
 from .private_copies import PathRule
 
 _CHANGES = "remove unlink rmdir mkdir link symlink rename replace".split()
+# These open files have outlived the block that opened them, or may do so. Each has its path.
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
 _rules: list[PathRule] = []
 
 
-def is_spared(file: Any) -> bool:
+def is_spared(file: object) -> bool:
     """Whether the running code must leave this file or folder as it is."""
-    is_path = isinstance(file, (str, os.PathLike))
-    return is_path and any(rule(os.path.realpath(file)) for rule in _rules)
+    if not isinstance(file, (str, os.PathLike)):
+        return False
+    return any(rule(os.path.realpath(file)) for rule in _rules)
 
 
-def paths_in(arguments: Any, keywords: dict[str, Any]) -> list[object]:
+def paths_in(arguments: Sequence[Any], keywords: dict[str, object]) -> list[Any]:
     """Returns the arguments of a function of `os` that may be paths."""
     if folder := keywords.get("dir_fd"):
         return [os.path.join(f"/proc/self/fd/{folder}", os.fsdecode(arguments[0]))]
@@ -40,18 +44,25 @@ def paths_in(arguments: Any, keywords: dict[str, Any]) -> list[object]:
 
 @contextmanager
 def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
-    """Surrounds such code, and spares the paths for which `rule` is true.
+    """Spares the paths for which `rule` is true, for the length of a block.
 
-    Those that it leaves open are appended to from then on. If it `is_guarded`, that holds for all
-    its files, since any worker may become the main one."""
+    A spared file that the block leaves open appends to the real file afterwards. If the block
+    `is_guarded`, all its open files do, since any worker may become the main process."""
 
-    def open_file(original: Any, file: Any, mode: str = "r", *others: Any, **keywords: Any) -> Any:
+    def open_file(
+        original: Original,
+        file: FilePath | int,
+        mode: str = "r",
+        *others: object,
+        **keywords: object,
+    ) -> object:
         if isinstance(file, int) or keywords.get("opener"):
             return original(file, mode, *others, **keywords)
         if not set(mode) & set("wax"):
             # A file that is opened for an update stays spared.
             with muted() if "+" in mode and is_spared(file) else nullcontext():
                 return original(private_copies.find(file) or file, mode, *others, **keywords)
+
         is_diverted = is_spared(file)
         if is_diverted:
             mode = mode.replace("x", "w")
@@ -60,11 +71,14 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
             stream = original(file, mode, *others, **keywords)
         if is_diverted or is_guarded:
             _shared[stream] = os.path.abspath(file)
+        if is_diverted and "w" in mode and not is_guarded:
+            open_logs.reopened.add(stream)
         return stream
 
-    def change(original: Any, *arguments: Any, **keywords: Any) -> None:
+    def change(original: Original, *arguments: Any, **keywords: object) -> None:
         is_link = original.__name__ in ("link", "symlink")  # which leaves its source alone
-        if not any(map(is_spared, paths_in(arguments[is_link:], keywords))):
+        affected = arguments[1:] if is_link else arguments
+        if not any(map(is_spared, paths_in(affected, keywords))):
             # The main process may have removed it.
             with suppress(FileNotFoundError) if is_guarded else nullcontext():
                 original(*arguments, **keywords)
@@ -75,6 +89,7 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
 
     with ExitStack() as stack:
         _redirect_shared(rule)
+        # Callbacks run in reverse, so these two see only the rules of enclosing blocks.
         stack.callback(_redirect_shared, is_spared)
         stack.callback(mappings.attach, is_spared)
         _rules.append(rule)
@@ -86,12 +101,14 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
         yield
 
 
-def _copy_privately(source: Any, target: Any) -> None:
+def _copy_privately(source: FilePath, target: FilePath) -> None:
+    """Stands in for a rename onto a spared file, if that file needs a private copy."""
     if os.path.isfile(source) and is_spared(target) and private_copies.make(target):
         shutil.copyfile(source, target)  # Its `open` is diverted.
 
 
 def _redirect_shared(rule: PathRule) -> None:
+    """Diverts the open files that `rule` selects, and points the others at their real files."""
     for stream, name in _shared.items():
         if not stream.closed and os.path.exists(name):
             stream.flush()

@@ -30,6 +30,8 @@ _SECRET_NAME = re.compile(
     r"(?i)secret|passw|passphrase|credential|webhook|(api|access|private).?key"
     r"|(token|key|auth|authorization|cookie|header|pwd|dsn)s?$"
 )
+# These are a tokenizer's tokens and a data set's columns.
+_PUBLIC_NAME = re.compile(r"(bos|eos|pad|unk|special)_tokens?|(text|prompt|input|label)_key")
 # These are a URL's user and query, an HTTP credential, and the value of an option or variable.
 _SECRET_TEXT = re.compile(
     r"(?i)(://)\S*(?=@)|(\?)\w[\w-]*=\S*"
@@ -45,18 +47,22 @@ def watch_job_files(command: list[str]) -> None:
         if event != "open":
             return
         with contextlib.suppress(Exception):  # It is no such file, or not for us to parse.
-            unread.remove(os.path.abspath(arguments[0]))
-            file = pathlib.Path(arguments[0])
+            path, mode, _ = arguments
+            unread.remove(os.path.abspath(path))
+            file = pathlib.Path(path)
             module, function = _PARSERS[file.suffix]
-            is_input = "r" in arguments[1] and not is_spared(file)
+            is_input = "r" in mode and not is_spared(file)
             if is_input and file.stat().st_size <= _FILE_BYTES_MAX:
                 parse = getattr(importlib.import_module(module), function)
                 current.update(_flattened(f"{file.name}: ", parse(file.read_text())))
 
-    sys.addaudithook(audit)
+    # A hook also runs for each `id()`, and so whenever a tensor is hashed.
+    if any(pathlib.Path(path).suffix in _PARSERS for path in unread):
+        sys.addaudithook(audit)
 
 
 def _flattened(prefix: str, table: dict[str, object]) -> Iterator[tuple[str, str]]:
+    """Yields the dotted name and the text of each setting in nested tables."""
     for key, value in _without_secrets(table).items():
         if isinstance(value, dict):
             yield from _flattened(f"{prefix}{key}.", value)
@@ -64,8 +70,10 @@ def _flattened(prefix: str, table: dict[str, object]) -> Iterator[tuple[str, str
             yield f"{prefix}{key}", _SECRET_TEXT.sub(r"\1\2\3***", str(value))
 
 
-def _without_secrets(value: Any) -> Any:
-    """Settings are stored and printed, and a rotated secret must not stop a resume."""
+def _without_secrets(value: object) -> Any:
+    """Returns a copy of a parsed value without the entries that are named like secrets.
+
+    Settings are stored and printed, and a rotated secret must not stop a resume."""
     if isinstance(value, list):
         return list(map(_without_secrets, value))
     if isinstance(value, dict):
@@ -75,7 +83,7 @@ def _without_secrets(value: Any) -> Any:
 
 def _is_secret(name: str, value: object) -> bool:
     is_count = name.endswith("s") and isinstance(value, (int, float))  # as `max_new_tokens` is
-    return not is_count and bool(_SECRET_NAME.search(name))
+    return not (is_count or _PUBLIC_NAME.fullmatch(name)) and bool(_SECRET_NAME.search(name))
 
 
 def changes(saved: Settings, own: Settings) -> Settings:

@@ -45,12 +45,18 @@ Place = tuple[Holder, Hashable]  # an entry of a holder
 class Census:
     """A tree of holders. An object keeps the path by which it was first found, while that lasts.
 
-    It keeps the objects alive until the next `update`, so `close` it when it is not needed."""
+    Comparisons run for every microbatch, so holders come in three tiers. An *awake* one is asked
+    each time. The *idle* ones have never changed, and are compared together in one pass. A
+    *dormant* one lies within a long container, and only thorough comparisons look at it.
+
+    The census keeps objects alive until the next `update`, so `close` it when it is not needed."""
 
     def __init__(
         self, roots: Callable[[], NamedObjects], registry: StateRegistry | None = None
     ) -> None:
-        """The weights and optimizer state of the `registry` are left to that."""
+        """`roots` returns the objects from which the walk starts, by name.
+
+        The `registry` saves its own weights and optimizer state, so those are not watched."""
         self._find_roots = roots
         self._registry = registry or StateRegistry()
         # Paths avoid these variables where they can, since a restarted worker may lack them.
@@ -108,14 +114,16 @@ class Census:
             holder.changes.update(dict.fromkeys(keys, Change.STATE))
             places += ((holder, key) for key in keys)
             self._wake(holder)
+
         for holder in self._relink([self._root, *changed]):
             if is_thorough and type(holder) is Array:
                 holder.has_changed(is_thorough)  # The first reading is its reference.
+        # A holder without a parent is no longer reachable.
         return [(holder, key) for holder, key in places if holder.parent]
 
     def release_values(self) -> None:
         """Records None for the `unrecorded` places, so that a replaced value is freed."""
-        self.unrecorded = {place for place in self.unrecorded if place[0].parent}
+        self.unrecorded = {(holder, key) for holder, key in self.unrecorded if holder.parent}
         values = [(holder, key, holder.get(key)) for holder, key in self.unrecorded]
         for holder, key, _ in values:
             holder.assign(key, None)
@@ -143,6 +151,7 @@ class Census:
 
     def _relink(self, changed: list[Holder]) -> list[Holder]:
         """Makes the tree follow the records of these holders. Returns all that it has visited."""
+        # A replaced entry takes its whole subtree out of the census.
         loose: dict[int, Holder] = {}
         for holder in changed:
             members = holder.members()
@@ -155,21 +164,25 @@ class Census:
         pending = [self.holders[number] for number in referrers if number in self.holders]
         pending += (each for each in changed if id(each.value) not in loose)
         self._weight_memory = self._registry.weight_memory()
+        # Temporaries come last, so that they name only the objects that have no other path.
         self._walk(pending, loose, self.temporaries)
-        return pending + self._walk([each for each in pending if each.is_namespace], loose, ())
+        namespaces = [each for each in pending if each.is_namespace]
+        return pending + self._walk(namespaces, loose, hidden=())
 
     def _walk(
         self, pending: list[Holder], loose: dict[int, Holder], hidden: Collection[str]
     ) -> list[Holder]:
+        """Attaches all that is new below the `pending` holders, and returns them with the new ones.
+
+        `loose` holders are reused, with their records. Variables with `hidden` names are
+        skipped."""
         optimizers = self._registry.of_type(torch.optim.Optimizer).values()
         skipped = {id(getattr(each, "state", None)) for each in optimizers}
         for parent in pending:  # It grows, which makes the walk breadth first.
             for key, value in parent.members().items():
-                if (
-                    type(value) in ATOMS
-                    or id(value) in skipped
-                    or (parent.is_namespace and key in hidden)
-                ):
+                if type(value) in ATOMS or id(value) in skipped:
+                    continue
+                if parent.is_namespace and key in hidden:
                     continue
                 if known := self.holders.get(id(value)):
                     known.referrers.add(id(parent.value))
@@ -180,20 +193,24 @@ class Census:
         return pending
 
     def _make(self, value: object, parent: Holder) -> Holder:
+        """Returns a holder for a newly found object, with its first record."""
         kind = kind_of(value)
         if kind is Array and memory_of(value) in self._weight_memory:
             kind = Holder
         is_library = parent.parent and kind is Attributes and not is_user_object(value)
-        if is_library and any(
-            issubclass(type(x), threading.Thread) for x in getattr(value, "__dict__", {}).values()
-        ):
-            kind = Holder  # It is a client or a tracker, which changes in the background.
+        if is_library:
+            attributes = getattr(value, "__dict__", {}).values()
+            if any(issubclass(type(each), threading.Thread) for each in attributes):
+                kind = Holder  # It is a client or a tracker, which changes in the background.
+
+        # A long container is probably a data set, unless it lists layers or experts.
         is_in_bulk = parent.is_dormant or parent.size() > LONG
         holder = kind(value, is_in_bulk and not issubclass(type(value), torch.nn.Module))
         holder.record()
         return holder
 
     def _attach(self, holder: Holder, parent: Holder, key: Hashable) -> None:
+        """Links a holder into the tree, and chooses its tier."""
         holder.parent = parent
         holder.key = key
         parent.children[key] = self.holders[id(holder.value)] = holder
@@ -205,6 +222,7 @@ class Census:
             self._idle[id(holder.value)] = holder.view
 
     def _detach(self, top: Holder, loose: dict[int, Holder]) -> None:
+        """Moves a subtree's holders from the census to `loose`."""
         pending = [top]
         for holder in pending:
             pending += holder.children.values()
@@ -216,18 +234,25 @@ class Census:
 
 
 def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> NamedObjects:
-    """Returns the kept objects, and the variables of the script's running functions and of
-    `frames`, under names that are the same on all workers."""
+    """Returns the roots of a census, under names that are the same on all workers.
+
+    They are the kept objects, and the variables of the script's running functions and of
+    `frames`."""
     found: list[tuple[str, object]] = []
     for name, kept in registry.objects.items():
-        found += kept.owners() if isinstance(kept, UncomparedState) else [(name, kept)]
+        if isinstance(kept, UncomparedState):
+            found += kept.owners()
+        else:
+            found.append((name, kept))
     found += registry.evaluating
 
     stack: list[FrameType] = []
     for frame, _ in traceback.walk_stack(caller()):
         if frame.f_globals.get("__name__") == "runpy":  # which has started the script
             break
-        if is_user_file(frame.f_code.co_filename) or (frame in frames and not is_adapted(frame)):
+        if is_adapted(frame):  # An editable install puts a library among the user's files.
+            continue
+        if frame in frames or is_user_file(frame.f_code.co_filename):
             stack.insert(0, frame)
     for frame in stack:
         found.append((os.path.basename(frame.f_code.co_filename), frame.f_globals))
@@ -252,5 +277,7 @@ def runs_in_threads() -> bool:
 def listed(names: Iterable[str]) -> str:
     """Returns the first few names for a message."""
     names = list(dict.fromkeys(names))
-    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
-    return ", ".join(f"`{name}`" for name in names[:_NAMES_SHOWN]) + more
+    text = ", ".join(f"`{name}`" for name in names[:_NAMES_SHOWN])
+    if len(names) > _NAMES_SHOWN:
+        text += f" and {len(names) - _NAMES_SHOWN} more"
+    return text

@@ -17,13 +17,17 @@ _MUTATING = ("append", "extend", "add", "update", "setdefault")
 class LoopSource(NamedTuple):
     """The variables around a loop, by what its body does with them."""
 
-    temporaries: frozenset[str] = frozenset()  # It always assigns them first.
+    temporaries: frozenset[str] = frozenset()  # It assigns them before it reads them.
+    # Later code may still see these from an earlier iteration, as after an empty inner loop.
+    carried: frozenset[str] = frozenset()
     results: frozenset[str] = frozenset()  # The code after the loop reads them.
     unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them at all.
 
 
 def read_loop(frame: FrameType, place: str) -> LoopSource:
-    """Analyses the loop that `frame` is about to enter. Raises Refusal if it counts outside."""
+    """Analyses the loop that `frame` is about to enter. The result is empty without its source.
+
+    Raises Refusal for a count outside the job's loop, as in `enumerate(job.steps(loader))`."""
     try:
         tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))
     except SyntaxError:  # The file has changed.
@@ -39,6 +43,8 @@ def read_loop(frame: FrameType, place: str) -> LoopSource:
                 f"{_called(node)}() at {place} would count from 0 again after a restart; put it "
                 "inside, as in job.steps(enumerate(loader))"
             )
+
+    # ast.walk goes from the outside in, so the last function is the innermost.
     scope = [tree, *(node for node in here if isinstance(node, ast.FunctionDef))][-1]
     # As in `bar = tqdm(job.steps(loader))`, and then `for batch in bar`.
     names = {ast.unparse(node.targets[0]) for node in here if isinstance(node, ast.Assign)}
@@ -49,67 +55,83 @@ def read_loop(frame: FrameType, place: str) -> LoopSource:
 
 
 def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
+    """Classifies the variables of `loop`, which lies in the `scope` of the module `tree`."""
     body = [loop.target, *loop.body]
-    uses = [use for node in body for use in uses_of(node)]
-    stored = {name for name, stores in uses if stores}
+    stored = {name for node in body for name, stores in uses_of(node) if stores}
     functions = {n.name: _free_names(n) for n in ast.walk(tree) if isinstance(n, ast.FunctionDef)}
+
+    # `losses[step] = loss` and `losses.append(loss)` change a variable without assigning it.
     changed = set(stored)
     for node in ast.walk(loop):
         is_store = isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store)
         if is_store or getattr(node, "attr", None) in _MUTATING:
             changed.add(ast.unparse(node).replace("[", ".").partition(".")[0])
+
     names = {node for node in ast.walk(scope) if isinstance(node, ast.Name)}
     after = {node for node in names if node.lineno > (loop.end_lineno or 0)}
     later = {node.id for node in after}
     earlier = {node.id for node in names - after}
+    always_assigned: set[str] = set()
+    read_first = set(_read_first(body, always_assigned, functions, may_skip=True))
     return LoopSource(
-        frozenset(stored - set(_read_first(body, set(), functions))),
-        frozenset(changed & later),
-        frozenset(later.difference(earlier, *functions.values())),
+        temporaries=frozenset(stored - set(_read_first(body, set(), functions, may_skip=False))),
+        carried=frozenset(read_first | (later - always_assigned)),
+        results=frozenset(changed & later),
+        unrelated=frozenset(later.difference(earlier, *functions.values())),
     )
 
 
 def _read_first(
-    block: Sequence[ast.AST], assigned: set[str], functions: dict[str, set[str]]
+    block: Sequence[ast.AST], assigned: set[str], functions: dict[str, set[str]], may_skip: bool
 ) -> Iterator[str]:
-    """Yields the names that some path reads before they are `assigned`, also in `functions`."""
+    """Yields the names that some path through `block` reads before it assigns them.
+
+    It adds the block's assignments to `assigned`. Naming one of the `functions` counts as reading
+    its free variables. `may_skip`: whether a path may leave out the body of a loop or a `try`."""
     for node in block:
         if isinstance(node, ast.If):
-            yield from _read_first([node.test], assigned, functions)
-            branches = set(assigned), set(assigned)
-            yield from _read_first(node.body, branches[0], functions)
-            yield from _read_first(node.orelse, branches[1], functions)
-            assigned |= branches[0] & branches[1]
+            yield from _read_first([node.test], assigned, functions, may_skip)
+            if_true = set(assigned)
+            if_false = set(assigned)
+            yield from _read_first(node.body, if_true, functions, may_skip)
+            yield from _read_first(node.orelse, if_false, functions, may_skip)
+            assigned |= if_true & if_false
         elif isinstance(node, (ast.For, ast.While, ast.With, ast.Try)):
-            yield from _read_first(list(ast.iter_child_nodes(node)), assigned, functions)
+            inner = set(assigned) if may_skip and not isinstance(node, ast.With) else assigned
+            yield from _read_first(list(ast.iter_child_nodes(node)), inner, functions, may_skip)
         else:
             for name, stores in uses_of(node):
-                assigned.update([name] * stores)
+                if stores:
+                    assigned.add(name)
                 yield from {name, *functions.get(name, ())} - assigned
 
 
 def _free_names(function: ast.FunctionDef) -> set[str]:
+    """Returns the names that a function reads from the scopes around it."""
     uses = [use for node in function.body for use in uses_of(node)]
-    own = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
-    return {name for name, _ in uses} - own - {name for name, stores in uses if stores}
+    parameters = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
+    assigned = {name for name, stores in uses if stores}
+    return {name for name, _ in uses} - parameters - assigned
 
 
 def _called(node: ast.AST) -> str | None:
+    """Returns the name of the function or method that `node` calls, if it is a call."""
     function = node.func if isinstance(node, ast.Call) else None
     return getattr(function, "id", None) or getattr(function, "attr", None)
 
 
 def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:
-    """Each name and whether it is assigned, in the order of execution."""
+    """Yields each use of a name and whether that assigns it, in the order of execution."""
     children = list(ast.iter_child_nodes(node))
     if isinstance(node, ast.Name):
         yield node.id, not isinstance(node.ctx, ast.Load)
     elif isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
         yield node.target.id, False
     elif isinstance(node, (ast.Assign, ast.AnnAssign, ast.NamedExpr)):
-        children.reverse()
+        children.reverse()  # The value is evaluated before the target.
     if isinstance(node, (ast.FunctionDef, ast.Lambda)):
         return
     uses = [use for child in children for use in uses_of(child)]
-    is_scope = hasattr(node, "generators")  # A comprehension's variables are its own.
-    yield from (use for use in uses if not is_scope or (use[0], True) not in uses)
+    if hasattr(node, "generators"):  # A comprehension's variables are its own.
+        uses = [(name, stores) for name, stores in uses if (name, True) not in uses]
+    yield from uses

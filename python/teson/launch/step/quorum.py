@@ -6,7 +6,7 @@ import ctypes
 import os
 import random
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -18,6 +18,7 @@ from teson.common.devices import open_device, tensor_at
 from teson.launch import Refusal
 from teson.launch.runtime import native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
+from teson.launch.runtime.open_logs import OpenLogs
 from teson.launch.runtime.process import (
     Process,
     is_deterministic,
@@ -71,6 +72,7 @@ class Quorum(Workers):
         self.step = self._rounds = 0
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
+        self._logs = OpenLogs()
         self._is_gpu = self.device.type == "cuda"
         host_bytes = self._library.teson_script_host_memory() // min(self.count, 8)
         self._memory = gpu_memory.LaneMemory(self, host_bytes)
@@ -150,12 +152,17 @@ class Quorum(Workers):
         self._process.output.is_replaying = False
         if self.leads:
             self._flush_warnings(speaks=True)
+        self._logs.flush(self._is_repeated)
         self._library.teson_script_boundary()
         self._lent = []
         self._refresh_status()
+        self._logs.flush(self._is_repeated)
         if self.rehearses:
             self._witness.record(self.step, writes=self.leads)
             self._process.output.is_replaying = True
+
+    def enter_loop(self, objects: Iterable[object]) -> None:
+        self._logs.add(objects)
 
     def leave_loop(self) -> None:
         self._witness.close()
@@ -202,6 +209,7 @@ class Quorum(Workers):
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
         """Passes a round to the native side, which calls the `on_` methods below, and deals with
         lost peers before it returns."""
+        self._logs.flush(self._is_repeated)
         self._round = round_
         count = len(round_.items)
         left = round_.steps_left
@@ -319,11 +327,28 @@ class Quorum(Workers):
                 names = self._round.repeat(item)
             if names:
                 self._report_unrepeatable(names)
+        if not self._is_repeated:
+            self._align_logs()
         with self._process.output.item(given.is_audit):
             result = self._round.compute(item)
+        self._logs.flush(self._is_repeated)
         if gradient:
             self._memory.end_pass()
         return result
+
+    @property
+    def _is_repeated(self) -> bool:
+        """Whether the leader has taken this step already, or a later session will take it again."""
+        return self._process.is_following or self.rehearses
+
+    def _align_logs(self) -> None:
+        for name in set(self._logs.align()) - self._named:
+            self._named.add(name)
+            with self._process.output.aside():  # Only this worker may know.
+                super().warn(
+                    f"workers write different text to {name!r}, and overwrite each other's. "
+                    "Write to it only on the main process (docs/launch_main_process.md)"
+                )
 
     def on_take_buffer(self, buffer: Any) -> None:
         buffer[0] = self._memory.hold(self._memory.open.flat)
@@ -388,6 +413,7 @@ class Quorum(Workers):
     def on_clean_up(self) -> None:
         if self.rehearses:
             self._process.output.is_replaying = False
+        self._logs.flush(is_repeating=False)
         run_exit_handlers()
 
     def on_flip_bit(self, key: int) -> None:

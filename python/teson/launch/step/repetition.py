@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import io
 import logging
-import os
-import tempfile
-import weakref
 from collections.abc import Iterable, Iterator, MutableMapping
-from contextlib import ExitStack, contextmanager, suppress
-from typing import IO, Any
+from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import numpy
 
-from teson.common.file_events import muted
-from teson.launch.compat import PYTHON
+from teson.launch.compat import PYTHON, Original
+from teson.launch.runtime.open_logs import logs_among, silenced
 from teson.launch.state.holders import WHOLE, Array
 from teson.launch.state.values import is_ordinary
 
@@ -51,42 +47,19 @@ def without_logs(objects: Iterable[Any]) -> Iterator[None]:
 
     Other writes do happen, since the block may read them back, or hand them to a program."""
 
-    def open_file(original: Any, file: object, mode: str = "r", *rest: Any, **options: Any) -> Any:
+    def open_file(
+        original: Original, file: object, mode: str = "r", *rest: object, **options: object
+    ) -> object:
         stream = original(file, mode, *rest, **options)
         if "a" in mode:
-            stack.enter_context(_silenced(stream))
+            stack.enter_context(silenced(stream))
         return stream
 
     with ExitStack() as stack:
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.ERROR)
-        for each in objects:
-            # A compressed stream would be corrupted by a gap.
-            if type(each) is io.TextIOWrapper and type(each.buffer) is io.BufferedWriter:
-                with suppress(OSError, ValueError):  # It is closed.
-                    stack.enter_context(_silenced(each))
+        for each in logs_among(objects):
+            stack.enter_context(silenced(each))
         for path in ("builtins:open", "io:open"):
             stack.enter_context(PYTHON.wrapping(path, open_file))
         yield
-
-
-@contextmanager
-def _silenced(stream: IO[Any]) -> Iterator[None]:
-    descriptor = stream.fileno()
-    if stream.readable() or not stream.seekable():  # The block may depend on what it writes.
-        yield
-        return
-    stream.flush()
-    real = os.dup(descriptor)
-    # A block that opens its log for each line must not run out of descriptors.
-    close_real = weakref.finalize(stream, os.close, real)
-    stream = weakref.proxy(stream)
-    with muted(), tempfile.TemporaryFile() as nameless:  # /dev/null cannot be synced.
-        os.dup2(nameless.fileno(), descriptor)
-    try:
-        yield
-    finally:
-        if close_real.alive and not stream.closed:
-            stream.flush()
-            os.dup2(real, descriptor)
-        close_real()

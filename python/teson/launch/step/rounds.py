@@ -6,7 +6,7 @@ import dataclasses
 import enum
 import functools
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 
@@ -153,6 +153,9 @@ class Workers:
 
     def on_gradient_norm(self, norm: float) -> None:
         """Gets that of each step under plain `python`. A check replaces it."""
+
+    def enter_loop(self, objects: Iterable[object]) -> None:
+        """The script is entering a loop, from which it can reach these `objects`."""
 
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""

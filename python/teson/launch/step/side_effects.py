@@ -42,7 +42,7 @@ from teson.launch.state.isolation import Changes
 from teson.launch.state.merging import RULES, are_close, predictions
 from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import change_marker
+from teson.launch.state.values import change_marker, is_data
 from teson.launch.state.variables import is_user_object
 
 from .repetition import Backup, without_logs
@@ -241,6 +241,8 @@ class SideEffects:
         """Whether a library has made this change for the first time, as each worker's will."""
         if isinstance(holder.value, torch.nn.Module) and type(value) in (bool, str):
             self.registry.latches.setdefault(holder.value, set()).add(str(key))
+        if _moves_on(holder, key):
+            return False
         is_first = holder.name(key) not in self.findings.set_up
         self.findings.set_up.add(holder.name(key))
         owner = holder.owner()
@@ -431,6 +433,14 @@ class SideEffects:
         self.workers.warn_once([holder.name(key) for holder, key in places], problem)
 
 
+def _moves_on(holder: Holder, key: Hashable) -> bool:
+    """Whether a change advances an iterator or replaces an object, which was set up already."""
+    old = holder.get(key) if isinstance(holder, Table) else MISSING
+    with contextlib.suppress(RecursionError):  # It contains itself.
+        return type(holder) is Cursor or not (old is MISSING or is_data(old))
+    return True
+
+
 def _undo_tables(changed: list[Holder]) -> list[str]:
     """Resets each module of compat.POSITION_TABLES that has replaced a buffer, and names it."""
     names = []
@@ -468,7 +478,7 @@ def _old(place: Place) -> Any:
     return holder.get(key)
 
 
-def _scalar(value: Any) -> Any:
+def _scalar(value: object) -> Any:
     """Returns a number or a floating-point tensor without dimensions, and None for all else."""
     if type(value) is torch.Tensor and value.ndim == 0 and value.is_floating_point():
         return value.detach()

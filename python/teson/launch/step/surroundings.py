@@ -15,6 +15,7 @@ from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
 from teson.launch.state.holders import Change
 from teson.launch.state.registry import StateRegistry
+from teson.launch.state.values import is_data
 
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
@@ -58,12 +59,14 @@ class Surroundings:
         else:
             self._scopes[-2].has_inner_loops = True
             self._found.enter_inner_loop()
+        self._workers.enter_loop(each.value for each in self.census.holders.values())
         try:
             yield iterable
         finally:
             if len(self._scopes) == 1:
                 self._update(is_thorough=True)
                 self._found.leave_outermost_loop()
+                self.findings.next_trials = {}  # The next loop may have other objects.
             self._scopes.remove(scope)
             self.release()
 
@@ -105,8 +108,12 @@ class Surroundings:
         assert scope.frame is not None
         holders = self.census.holders
         if variables := holders.get(id(scope.frame)) or holders.get(id(scope.frame.f_globals)):
-            unused = scope.source.temporaries & variables.changes.keys()
-            variables.changes.update(dict.fromkeys(unused, Change.UNUSED))
+            for name in scope.source.temporaries & variables.changes.keys():
+                value = variables.get(name)
+                is_carried = name in scope.source.carried and is_data(value)
+                # A method may read a global unseen, so what costs nothing is saved regardless.
+                if not is_carried and type(value) not in (int, float):
+                    variables.changes[name] = Change.UNUSED
 
     def _look(self) -> Found:
         self._update(is_thorough=True)
@@ -135,10 +142,11 @@ class Surroundings:
     def seek(self, saved: StateDict) -> None:
         """Names the result of `save` that this worker is on its way to."""
         self.sources.seek(saved["sources"])
-        self.findings.rules, self.findings.next_trials = saved.get("effects", ({}, {}))
+        self.findings.rules, _ = saved.get("effects", ({}, {}))
 
     def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores what the census had found. Names what differs, and the sources that `failed`."""
+        _, self.findings.next_trials = saved.get("effects", ({}, {}))
         if "census" in saved:  # Earlier releases had none.
             failed += self._found.load(Found(**saved["census"]))
             applies = self._workers.applies_edits

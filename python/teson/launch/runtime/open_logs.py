@@ -1,0 +1,107 @@
+"""Keeps a text file whole that every worker has opened, as with `log = open("log.csv", "w")`.
+
+Each worker has its own offset. A line that all of them write lands in one place, and so appears
+once. After a line that only the leader writes, the others must move on to the file's end. They do
+so as an item begins, when all are in the same round.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import os
+import tempfile
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import IO, Any, Callable, TextIO
+
+from teson.common.file_events import muted
+
+# A restart appends to these files instead of emptying them, until it is level with the others.
+reopened = weakref.WeakSet[IO[Any]]()
+
+
+class OpenLogs:
+    """The text files that the script holds open for writing while it trains."""
+
+    def __init__(self) -> None:
+        # Each has the offset at which `align` has last left it, if any.
+        self._offsets: weakref.WeakKeyDictionary[TextIO, int | None] = weakref.WeakKeyDictionary()
+        self._positioned = weakref.WeakSet[TextIO]()  # by the script itself
+        self._silence = ExitStack()
+
+    def add(self, objects: Iterable[object]) -> None:
+        """Takes those that are among `objects`."""
+        for log in logs_among(objects):
+            # Standard output and error are each worker's own.
+            if log.fileno() > 2 and log not in self._offsets:
+                self._offsets[log] = None
+                vars(log.buffer)["seek"] = partial(self._on_seek, weakref.ref(log.buffer))
+
+    def _on_seek(self, buffer: Callable[[], Any], *arguments: int) -> int:
+        """Stops moving to the end of a file once the script chooses its own offsets in it."""
+        for log in list(self._offsets):
+            if log.buffer is buffer():
+                self._positioned.add(log)
+        return io.BufferedWriter.seek(buffer(), *arguments)
+
+    def flush(self, is_repeating: bool) -> None:
+        """Lets no line die with this worker. If it `is_repeating`, further ones are dropped."""
+        self._silence.close()
+        for log in logs_among(self._offsets):
+            with suppress(OSError):  # The script will meet a full disk itself.
+                if self._offsets[log] is not None:  # Until then, another may still open it.
+                    log.flush()
+                if is_repeating:
+                    self._silence.enter_context(silenced(log))
+
+    def align(self) -> list[str]:
+        """Moves to their ends. Returns those in which this worker has overwritten other text."""
+        damaged = []
+        for log in logs_among(list(self._offsets)):
+            flags = fcntl.fcntl(log, fcntl.F_GETFL)
+            if log in reopened:
+                flags &= ~os.O_APPEND
+                fcntl.fcntl(log, fcntl.F_SETFL, flags)
+            if flags & os.O_APPEND or log in self._positioned:
+                self._offsets[log] = 0
+                continue
+            own = log.tell()
+            end = type(log.buffer).seek(log.buffer, 0, os.SEEK_END)
+            if own < end and self._offsets[log] not in (None, own):
+                damaged.append(str(log.name))
+            self._offsets[log] = end
+        return damaged
+
+
+def logs_among(objects: Iterable[object]) -> Iterator[TextIO]:
+    """Yields the open, write-only text files. A compressed one could not bear a gap."""
+    for each in objects:
+        if type(each) is io.TextIOWrapper and type(each.buffer) is io.BufferedWriter:
+            if not each.closed and each.seekable():
+                yield each
+
+
+@contextmanager
+def silenced(stream: IO[Any]) -> Iterator[None]:
+    """Discards what the block writes to `stream`, if that is a write-only regular file."""
+    descriptor = stream.fileno()
+    if stream.readable() or not stream.seekable():  # The block may depend on what it writes.
+        yield
+        return
+    stream.flush()
+    real = os.dup(descriptor)
+    # A block that opens its log for each line must not run out of descriptors.
+    close_real = weakref.finalize(stream, os.close, real)
+    stream = weakref.proxy(stream)
+    with muted(), tempfile.TemporaryFile() as nameless:  # /dev/null cannot be synced.
+        os.dup2(nameless.fileno(), descriptor)
+    try:
+        yield
+    finally:
+        if close_real.alive and not stream.closed:
+            stream.flush()
+            os.dup2(real, descriptor)
+        close_real()

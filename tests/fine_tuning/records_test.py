@@ -147,7 +147,7 @@ def collate(samples):
 
 
 @pytest.mark.soak
-def test_lora_trains_on_conversations_as_on_their_file(case):
+def test_lora_trains_on_conversations_as_on_their_file(case, monkeypatch):
     os.chdir(case.folder)
     reference.save_model(case.folder / "base")
     options = {**OPTIONS, "sequence_length": 64, "settings": {**ONE_LANE, "train.route": "hooks"}}
@@ -156,6 +156,7 @@ def test_lora_trains_on_conversations_as_on_their_file(case):
     for debug in (False, True):
         assert teson.train(data=plain_chats, debug=debug, **options)["weights_sha256"] == expected
     options["settings"]["data.dataset"] = f"{__file__}:plain_chats"
+    monkeypatch.setenv("PYTHONPATH", need("teson.naming").import_path())  # for this file's imports
     raises(RuntimeError, lambda: teson.train(run_dir="raw", **options), "messages", "data.corpus")
 
 

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 from harness import TESON
+from interpreter import needs
 from launching import LOOP, SCRIPTS, assert_close, launch, plain, read_lines, sha_of
 
 CLASSIFIER = SCRIPTS / "classifier.py"
@@ -35,6 +36,7 @@ def test_a_loop_keeps_its_bits_when_its_leader_dies_and_when_it_is_resumed(case)
 
 @pytest.mark.slow
 def test_a_trainer_logs_what_it_does_alone_when_its_leader_dies(case):
+    needs("transformers", "accelerate")
     plain(case, [CLASSIFIER, "alone"])
     sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=8"]
     run = launch(case, "run", [CLASSIFIER, "out"], replicas=2, sets=sets, inject=kill)

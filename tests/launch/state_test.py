@@ -62,6 +62,14 @@ def test_a_kept_loader_does_not_continue_a_pass_that_the_script_has_left(case):
 
 
 @pytest.mark.soak
+def test_spectral_norm_starts_on_shards(case):
+    text, _, _ = runpy.run_path(SCRIPTS / "generated.py")["generate"](SPECTRAL_NORM_SEED)
+    (case.folder / "train.py").write_text(text)
+    expected = re.search("RESULT .*", plain(case, ["train.py"]))[0]
+    assert expected in launch(case, "run", ["train.py"], options=["--shards=2"]).text()
+
+
+@pytest.mark.soak
 def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
     generator = runpy.run_path(SCRIPTS / "generated.py")
     seeds = range(SEED, SEED + amount(sampled=4, whole=13))

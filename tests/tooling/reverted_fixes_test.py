@@ -64,7 +64,7 @@ BUGS = {
         file="launch/step/sharding.py",
         fixed="list(_aliases_in(root))",
         reverted="[]",
-        test="launch/state_test.py::test_generated_scripts_survive_a_kill_and_resume_on_shards",
+        test="launch/state_test.py::test_spectral_norm_starts_on_shards",
         symptom="weight_orig shares its memory",
     ),
     "60694490-a_converted_file_is_set_aside": Bug(

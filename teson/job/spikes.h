@@ -24,6 +24,11 @@ struct Spike {
 
 /// Finds spikes by the rule in docs/running.md. It looks only at earlier steps, so a worker finds
 /// during a run what the report finds afterwards.
+///
+/// A jump is above the noise if, on a log scale, it is over three times the 95th percentile of the
+/// changes from step to step in the last 50 steps. That takes 20 earlier steps without a negative
+/// value, and with fewer than 50 the jump must be larger. Jumps at most 5 steps apart are one
+/// spike.
 class SpikeDetector {
  public:
   /// How many earlier steps tell how noisy a run is.

@@ -24,10 +24,21 @@ struct FailureRecords {
   std::vector<std::string> notes;  ///< for the user: what was assumed or left out
 };
 
-/// Reads a table with the time and the host of each failure, as a spreadsheet or SLURM writes it;
-/// docs/simulate.md lists the forms. Rows may be in any order. The first failure begins the
-/// history and the last one ends it, so the first is not counted. An unreadable or ambiguous table
-/// is `invalid`, and the message names the line and the cause.
+/// Reads a table with the time and the host of each failure, as a spreadsheet or SLURM writes it.
+/// Rows may be in any order. The first failure begins the history and the last one ends it, so the
+/// first is not counted. An unreadable or ambiguous table is `invalid`, and the message names the
+/// line and the cause. It accepts these forms:
+///
+/// - Separators: comma, semicolon, tab, pipe or spaces. Cells may be quoted.
+/// - Encodings: UTF-8, 8-bit code pages, UTF-16 with a BOM.
+/// - Columns: named like time, timestamp, date or start, and host, node or server; otherwise time,
+///   then host. Date and time may be separate.
+/// - Dates: ISO 8601, "12/17/2026 10:30 AM", "17.12.2026 10:30", the output of `date`, and similar.
+/// - Numbers: serial dates ("46373.4375", "46373,4375"), Unix time in seconds to nanoseconds, or
+///   relative seconds.
+/// - Hosts: a name, or a hostlist such as "gpu[01-04]", with one failure each.
+///
+/// It ignores other columns, titles, repeated headers, empty rows, and lines that start with "# ".
 Result<FailureRecords> parse_failures(std::string_view bytes, int hosts,
                                       TimeFormat format = TimeFormat::detect);
 

@@ -215,7 +215,8 @@ def test_the_table_of_trainers_is_true(case):
     plain(case, [SCRIPTS / "chat_model.py"])
     quiet = {"WANDB_MODE": "disabled"}  # transformers announces the offline mode on stdout.
     table = run_in(case, "newest", ["python", SCRIPTS / "trainer_table.py"], quiet)
-    assert "FAILS" not in table and table in (SOURCE / "docs/launch_trainers.md").read_text(), table
+    stated = (SOURCE / "tests/launch/trainers.md").read_text()
+    assert "FAILS" not in table and table in stated, table
 
 
 def test_on_policy_trainers_keep_their_bits_on_two_replicas(case):

@@ -14,7 +14,8 @@ namespace teson::cluster::torchrun {
 
 /// Looks for the hosts that hold up a job, when its ranks do not tell. Each node tests its own
 /// GPUs, and then the nodes test their links in pairs (python/teson/common/link_check.py). A host
-/// that fails where the others pass becomes unhealthy.
+/// that fails where the others pass becomes unhealthy. A test counts as hung after two minutes on
+/// one host. A pair gets 20 s, plus five times what its hosts needed alone.
 class Diagnosis {
  public:
   /// Begins at once. `occasion` completes "…, so the hosts are tested". `is_live`: the ranks still

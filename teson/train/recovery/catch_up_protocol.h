@@ -12,7 +12,8 @@
 #include "teson/train/state/shards.h"
 #include "teson/train/state/training_state.h"
 
-/// What a Follower and its Donors say to each other: docs/formats/frame.md.
+/// What a Follower and its Donors say to each other, on one channel for each donor
+/// (docs/formats/frame.md).
 namespace teson::train {
 
 /// A part of one parameter, and the unit of catching up. The optimizer is local to a slice, so
@@ -32,13 +33,15 @@ std::vector<Slice> slices_of(const ShardedState& shard, const std::vector<Update
 
 /// The kind of a message. Its epoch field holds the index of a slice.
 enum class CatchUpMessage : std::uint16_t {
-  fetch,     ///< from the follower
+  fetch,     ///< from the follower; answered in order
   step,      ///< a StepNote, which holds for the answers that follow it
-  state,     ///< answers a fetch
+  state,     ///< answers a fetch, in fp32
   gradient,  ///< the same, if this donor sent the slice one step earlier; empty for a skipped step
   heartbeat,
-  level,     ///< from the follower, which will ask to enter when the running step ends
-  entering,  ///< from the follower: the members have been fenced for it
+  /// From the follower, which will ask to enter when the running step ends. The donor waits a
+  /// moment for that.
+  level,
+  entering,  ///< from the follower: the members have been fenced for it, which ends that wait
 };
 
 /// A donor's counters after a step, and how that step changed its arrays.
@@ -49,6 +52,7 @@ struct StepNote {
   bool is_last = false;                 ///< the job ends after it
 };
 
+/// A donor that is silent for ten of these is dropped.
 inline constexpr Duration donor_heartbeat = std::chrono::seconds(1);
 
 net::ChannelOptions catch_up_channel(const std::string& job, const std::string& secret);

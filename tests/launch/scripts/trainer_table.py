@@ -1,4 +1,4 @@
-"""Prints the table of docs/launch_trainers.md, or the rows of the trainers in the arguments."""
+"""Prints the table of tests/launch/trainers.md, or the rows of the trainers in the arguments."""
 
 import collections
 import os

@@ -1,4 +1,22 @@
-"""A forward pass as a list of ATen calls, which teson-worker interprets: docs/formats/model.md."""
+"""A forward pass as a list of ATen calls, which teson-worker interprets."""
+
+# A program serves batches of one shape, which `batch` describes. The tensors of a batch lie in one
+# buffer of `batch_bytes`. `loss` and `count` are lists of calls, and the last call of each gives
+# the summed loss or the number of targets:
+#
+#   {"op": "aten::add.Tensor", "args": {"self": {"value": 7}, "other": 1e-05}, "no_grad": true}
+#
+# An argument is JSON's own, {"value": N} for the result of an earlier call, {"float": "-inf"} for a
+# number that is not finite, or "device". The `op` is one of these:
+#
+#   aten::NAME        An ATen operator, except from_file. Omitted arguments take their defaults.
+#   parameter         Entry `index` of model.json's `parameters`, in the compute dtype.
+#   input, constant   A tensor with `dtype` and `shape`, at byte `offset` of the batch or of the
+#                     .bin file.
+#   getitem           Element `index` of the result `of`.
+#   teson::attention  Causal attention of `query`, `key` and `value` with `scale`, within a `window`
+#                     unless that is 0, and within documents if `packed`. `dropout_p` is optional,
+#                     and only for CPUs.
 
 from __future__ import annotations
 

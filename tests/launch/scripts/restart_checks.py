@@ -68,6 +68,42 @@ def loops():
     assert "add 36 MiB to every later checkpoint" in text, text
 
 
+def cycles():
+    """Values that contain themselves, as trees do whose nodes know their parents."""
+    trees = """
+import dataclasses
+Node = dataclasses.make_dataclass("Node", ["x", "family"])
+def family(make, first):
+    members = []
+    members += [make(x=rows[first + n : first + n + 2], family=members) for n in range(9)]
+    return members
+def item(node):
+    x = node["x"] if type(node) is dict else node.x
+    model(x[:, None]).square().mean().backward()
+results = []
+for stage, make in enumerate([dict, Node, dict]):
+    for node in job.steps(family(make, stage)[:3]):
+        for _ in range(2):
+            batch = family(make, 2 * stage)[:2]
+        job.accumulate(item, [node, *batch])
+        optimizer.step(), model.zero_grad()
+    results.append({"all": results})
+"""
+    text, is_same = after_restarts(trees, [5], replicas=2)
+    assert is_same and "teson:" not in text, text
+
+    for parent in ("tree", "[tree]"):
+        code = f"""
+job.keep(tree=(tree := {{}}))
+for n in job.steps(range(3)):
+    step(rows[:2])
+    tree["parent"] = {parent}
+"""
+        pathlib.Path("a.py").write_text(LOOP.format(code))
+        text = session(tempfile.mkdtemp(dir="."), [pathlib.Path("a.py").absolute()])
+        assert "Refusal: the state of tree contains itself" in text, text
+
+
 def caches():
     """A table grows with the longest input so far, as RoPE's does. A large one is not shared."""
     code = """

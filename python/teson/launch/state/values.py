@@ -86,11 +86,14 @@ def is_data(value: Any) -> bool:
     neither can a dict that is indexed by modules or tensors, which it knows by their identity."""
     if type(value) in ATOMS:
         return True
-    if isinstance(value, Mapping):
-        is_by_identity = any(isinstance(key, MODEL_PARTS) for key in value)
-        return not is_by_identity and all(map(is_data, value.values()))
-    if _is_sequence(value):
-        return all(map(is_data, value))
+    try:
+        if isinstance(value, Mapping):
+            is_by_identity = any(isinstance(key, MODEL_PARTS) for key in value)
+            return not is_by_identity and all(map(is_data, value.values()))
+        if _is_sequence(value):
+            return all(map(is_data, value))
+    except RecursionError:  # It contains itself.
+        return False
     kinds = torch.Tensor, numpy.ndarray, numpy.generic, set, ProcessRole
     return isinstance(value, kinds) and not isinstance(value, torch.nn.Parameter)
 
@@ -192,7 +195,10 @@ def on_host(value: object) -> Any:
         streams.add(torch.cuda.current_stream(leaf.device))
         return dense(leaf).to("cpu", non_blocking=True)
 
-    copied = map_leaves(fetch, value)
+    try:
+        copied = map_leaves(fetch, value)
+    except RecursionError:  # It contains itself.
+        return value
     for stream in streams:
         stream.synchronize()
     return copied
@@ -372,10 +378,11 @@ def _hash_function() -> Any:
 
 def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
     """Hashes a value, and only the class of what is not data. Tensors go to `tensors`, if given."""
+    found: list[torch.Tensor] = []
 
     def describe(leaf: object) -> Any:
         if isinstance(leaf, torch.Tensor) and tensors is not None:
-            tensors.append(leaf)
+            found.append(leaf)
             return leaf.shape
         if isinstance(leaf, torch.Tensor):
             elements = dense(leaf).cpu()
@@ -388,7 +395,12 @@ def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
             )
         return leaf if isinstance(leaf, (numpy.generic, range, slice)) else type(leaf).__name__
 
-    text = repr(map_leaves(describe, value)).encode(errors="replace")
+    try:
+        text = repr(map_leaves(describe, value)).encode(errors="replace")
+    except RecursionError:  # It contains itself, as a tree does whose nodes know their parents.
+        return digest(type(value).__name__)
+    if tensors is not None:
+        tensors += found
     return int(_hash_function()(text, len(text)))
 
 

@@ -21,7 +21,11 @@ class Backup:
     def __init__(self, value: object) -> None:
         self._copies: list[tuple[Any, Any]] = []
         pending: list[Any] = [value]
+        seen = {}  # It keeps them alive, so that no others get their ids.
         for each in pending:
+            if id(each) in seen:
+                continue
+            seen[id(each)] = each
             if is_ordinary(each) and not each.requires_grad:
                 self._copies.append((each, each.clone()))
             elif type(each) is numpy.ndarray and each.flags.writeable:

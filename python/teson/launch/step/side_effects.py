@@ -436,9 +436,7 @@ class SideEffects:
 def _moves_on(holder: Holder, key: Hashable) -> bool:
     """Whether a change advances an iterator or replaces an object, which was set up already."""
     old = holder.get(key) if isinstance(holder, Table) else MISSING
-    with contextlib.suppress(RecursionError):  # It contains itself.
-        return type(holder) is Cursor or not (old is MISSING or is_data(old))
-    return True
+    return type(holder) is Cursor or not (old is MISSING or is_data(old))
 
 
 def _undo_tables(changed: list[Holder]) -> list[str]:

@@ -12,6 +12,9 @@ from teson.launch import Refusal
 
 _COUNTING = ("enumerate", "zip", "islice")
 _MUTATING = ("append", "extend", "add", "update", "setdefault")
+_FUNCTIONS = (ast.FunctionDef, ast.Lambda)
+# The nodes whose parts may not all run, by name, since older versions of Python lack some.
+_SKIPPING = ("For", "While", "Try", "TryStar", "ExceptHandler", "Match", "match_case")
 
 
 class LoopSource(NamedTuple):
@@ -20,6 +23,7 @@ class LoopSource(NamedTuple):
     temporaries: frozenset[str] = frozenset()  # It assigns them before it reads them.
     # Later code may still see these from an earlier iteration, as after an empty inner loop.
     carried: frozenset[str] = frozenset()
+    shared: frozenset[str] = frozenset()  # Methods and hooks may read these at any time.
     results: frozenset[str] = frozenset()  # The code after the loop reads them.
     unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them at all.
 
@@ -71,14 +75,57 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     after = {node for node in names if node.lineno > (loop.end_lineno or 0)}
     later = {node.id for node in after}
     earlier = {node.id for node in names - after}
-    always_assigned: set[str] = set()
-    read_first = set(_read_first(body, always_assigned, functions, may_skip=True))
     return LoopSource(
         temporaries=frozenset(stored - set(_read_first(body, set(), functions, may_skip=False))),
-        carried=frozenset(read_first | (later - always_assigned)),
+        carried=frozenset(_carried(loop, scope, functions)),
+        shared=frozenset(_shared(loop, scope)),
         results=frozenset(changed & later),
         unrelated=frozenset(later.difference(earlier, *functions.values())),
     )
+
+
+def _carried(loop: ast.For, scope: ast.AST, functions: dict[str, set[str]]) -> set[str]:
+    """Returns the names that may be read before the running iteration has assigned them."""
+    assigned: set[str] = set()
+    found = set(_read_first([loop.target, *loop.body], assigned, functions, may_skip=True))
+    if any(isinstance(node, (ast.Break, ast.Continue)) for node in ast.walk(loop)):
+        assigned = set()
+
+    # The loop is followed by the rest of its scope, or by the next turn of a loop around it.
+    loops = (node for node in ast.walk(scope) if isinstance(node, (ast.For, ast.While)))
+    around = [[node] for node in loops if node is not loop and loop in ast.walk(node)]
+    for block in (list(_after(loop, scope)), *around):
+        found.update(_read_first(block, set(assigned), functions, may_skip=True))
+    return found
+
+
+def _after(loop: ast.For, block: ast.AST) -> Iterator[ast.AST]:
+    """Yields the statements of `block` that follow the body of a loop within it."""
+    for node in ast.iter_child_nodes(block):
+        if node in loop.body:
+            continue
+        if getattr(node, "lineno", 0) > loop.body[-1].lineno:
+            yield node
+        else:
+            yield from _after(loop, node)
+
+
+def _shared(loop: ast.For, scope: ast.AST) -> set[str]:
+    """Returns the free names of the functions that may run without the loop naming them."""
+    outside = set(ast.walk(scope)) - set(ast.walk(loop))
+    mentioned = {node.id for node in outside if isinstance(node, ast.Name)}
+    pending = []
+    for node in ast.iter_child_nodes(scope):
+        if not isinstance(node, ast.FunctionDef) or node.decorator_list or node.name in mentioned:
+            pending.append(node)
+
+    found = set()
+    for node in pending:
+        if isinstance(node, _FUNCTIONS):
+            found |= _free_names(node)
+        elif node is not loop:
+            pending += ast.iter_child_nodes(node)
+    return found
 
 
 def _read_first(
@@ -96,19 +143,22 @@ def _read_first(
             yield from _read_first(node.body, if_true, functions, may_skip)
             yield from _read_first(node.orelse, if_false, functions, may_skip)
             assigned |= if_true & if_false
-        elif isinstance(node, (ast.For, ast.While, ast.With, ast.Try)):
-            inner = set(assigned) if may_skip and not isinstance(node, ast.With) else assigned
+        elif isinstance(node, ast.With) or type(node).__name__ in _SKIPPING:
+            contexts = [_called(each.context_expr) for each in getattr(node, "items", ())]
+            is_skipping = not contexts or "suppress" in contexts
+            inner = set(assigned) if may_skip and is_skipping else assigned
             yield from _read_first(list(ast.iter_child_nodes(node)), inner, functions, may_skip)
-        else:
+        elif not isinstance(node, ast.FunctionDef):
             for name, stores in uses_of(node):
                 if stores:
                     assigned.add(name)
                 yield from {name, *functions.get(name, ())} - assigned
 
 
-def _free_names(function: ast.FunctionDef) -> set[str]:
+def _free_names(function: ast.FunctionDef | ast.Lambda) -> set[str]:
     """Returns the names that a function reads from the scopes around it."""
-    uses = [use for node in function.body for use in uses_of(node)]
+    body = function.body if isinstance(function, ast.FunctionDef) else [function.body]
+    uses = [use for node in body for use in uses_of(node)]
     parameters = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
     assigned = {name for name, stores in uses if stores}
     return {name for name, _ in uses} - parameters - assigned
@@ -129,7 +179,8 @@ def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:
         yield node.target.id, False
     elif isinstance(node, (ast.Assign, ast.AnnAssign, ast.NamedExpr)):
         children.reverse()  # The value is evaluated before the target.
-    if isinstance(node, (ast.FunctionDef, ast.Lambda)):
+    if isinstance(node, _FUNCTIONS):  # It may be called at once.
+        yield from ((name, False) for name in _free_names(node))
         return
     uses = [use for child in children for use in uses_of(child)]
     if hasattr(node, "generators"):  # A comprehension's variables are its own.

@@ -108,10 +108,10 @@ class Surroundings:
         assert scope.frame is not None
         holders = self.census.holders
         if variables := holders.get(id(scope.frame)) or holders.get(id(scope.frame.f_globals)):
-            for name in scope.source.temporaries & variables.changes.keys():
+            for name in (scope.source.temporaries - scope.source.shared) & variables.changes.keys():
                 value = variables.get(name)
                 is_carried = name in scope.source.carried and is_data(value)
-                # A method may read a global unseen, so what costs nothing is saved regardless.
+                # Another file may read a global unseen, so what costs nothing is saved regardless.
                 if not is_carried and type(value) not in (int, float):
                     variables.changes[name] = Change.UNUSED
 

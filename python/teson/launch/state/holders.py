@@ -150,6 +150,14 @@ def different_entries(old: Entries, new: Entries) -> Entries:
     return found
 
 
+def _with_attributes(entries: Entries, container: object) -> Entries:
+    """Adds the attributes of a subclass of dict or list, which may mirror its entries."""
+    cls = type(container)
+    if not cls.__dictoffset__ or cls.__module__ == "collections":
+        return entries
+    return entries | {"__dict__": object.__getattribute__(container, "__dict__")}
+
+
 class Table(Holder):
     """A dict."""
 
@@ -175,7 +183,7 @@ class Table(Holder):
     def members(self) -> Entries:
         if self.size() > MEMBERS_MAX:
             return dict(itertools.islice(self.recorded.items(), LONG))
-        return self.recorded
+        return _with_attributes(self.recorded, self.value)
 
     def size(self) -> int:
         return 0 if self.has_attributes else len(self.recorded)
@@ -306,7 +314,7 @@ class Elements(Holder):
         if isinstance(self.value, set):  # Its order differs between processes.
             return {}
         count = LONG if self.size() > MEMBERS_MAX else None
-        return dict(enumerate(self._elements[:count]))
+        return _with_attributes(dict(enumerate(self._elements[:count])), self.value)
 
     def size(self) -> int:
         return len(self._elements)
@@ -490,9 +498,12 @@ def _implied_by(value: Any) -> Entries:
         return {"__self__": value.__self__, "__func__": value.__func__}
     if cls is functools.partial:
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
+    if issubclass(cls, type):
+        return {"__bases__": value.__bases__}
     if cls is not types.FunctionType:
         return {"__class__": cls}
     found = dict(zip(value.__code__.co_freevars, value.__closure__ or ()))
     if is_user_file(value.__code__.co_filename):
         found.update(__globals__=value.__globals__, __defaults__=value.__defaults__)
+        found.update(__kwdefaults__=value.__kwdefaults__)
     return found

@@ -113,6 +113,9 @@ def restore(target: Any, saved: Any) -> Any:
         for key, item in saved.items():
             has_key = key in target or isinstance(target, collections.defaultdict)
             target[key] = restore(target[key], item) if has_key else item
+        if list(target) != list(saved):  # The order is state too, as in an LRU cache.
+            for key in saved:
+                target[key] = target.pop(key)
     elif isinstance(target, (list, collections.deque)) and type(saved) is type(target):
         if len(target) == len(saved) == len(set(map(id, target))):
             saved = list(map(restore, target, saved))

@@ -6,24 +6,22 @@ import ast
 import linecache
 from collections.abc import Iterator, Sequence
 from types import FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from teson.launch import Refusal
 
 _COUNTING = ("enumerate", "zip", "islice")
 _MUTATING = ("append", "extend", "add", "update", "setdefault")
 _FUNCTIONS = (ast.FunctionDef, ast.Lambda)
-# The nodes whose parts may not all run, by name, since older versions of Python lack some.
-_SKIPPING = ("For", "While", "Try", "TryStar", "ExceptHandler", "Match", "match_case")
+_JUMPS = (ast.Break, ast.Continue, ast.Raise, ast.Return)
 
 
 class LoopSource(NamedTuple):
     """The variables around a loop, by what its body does with them."""
 
     temporaries: frozenset[str] = frozenset()  # It assigns them before it reads them.
-    # Later code may still see these from an earlier iteration, as after an empty inner loop.
+    # Other code may still see these from an earlier iteration, as a hook or the code after it does.
     carried: frozenset[str] = frozenset()
-    shared: frozenset[str] = frozenset()  # Methods and hooks may read these at any time.
     results: frozenset[str] = frozenset()  # The code after the loop reads them.
     unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them at all.
 
@@ -62,6 +60,7 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     """Classifies the variables of `loop`, which lies in the `scope` of the module `tree`."""
     body = [loop.target, *loop.body]
     stored = {name for node in body for name, stores in uses_of(node) if stores}
+    stored.update(node.name for node in ast.walk(loop) if isinstance(node, ast.FunctionDef))
     functions = {n.name: _free_names(n) for n in ast.walk(tree) if isinstance(n, ast.FunctionDef)}
 
     # `losses[step] = loss` and `losses.append(loss)` change a variable without assigning it.
@@ -77,8 +76,7 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     earlier = {node.id for node in names - after}
     return LoopSource(
         temporaries=frozenset(stored - set(_read_first(body, set(), functions, may_skip=False))),
-        carried=frozenset(_carried(loop, scope, functions)),
-        shared=frozenset(_shared(loop, scope)),
+        carried=frozenset(_carried(loop, scope, functions) | _shared(loop, scope)),
         results=frozenset(changed & later),
         unrelated=frozenset(later.difference(earlier, *functions.values())),
     )
@@ -136,23 +134,44 @@ def _read_first(
     It adds the block's assignments to `assigned`. Naming one of the `functions` counts as reading
     its free variables. `may_skip`: whether a path may leave out the body of a loop or a `try`."""
     for node in block:
-        if isinstance(node, ast.If):
-            yield from _read_first([node.test], assigned, functions, may_skip)
-            if_true = set(assigned)
-            if_false = set(assigned)
-            yield from _read_first(node.body, if_true, functions, may_skip)
-            yield from _read_first(node.orelse, if_false, functions, may_skip)
-            assigned |= if_true & if_false
-        elif isinstance(node, ast.With) or type(node).__name__ in _SKIPPING:
-            contexts = [_called(each.context_expr) for each in getattr(node, "items", ())]
-            is_skipping = not contexts or "suppress" in contexts
-            inner = set(assigned) if may_skip and is_skipping else assigned
-            yield from _read_first(list(ast.iter_child_nodes(node)), inner, functions, may_skip)
-        elif not isinstance(node, ast.FunctionDef):
+        if isinstance(node, ast.FunctionDef):
+            assigned.add(node.name)
+        elif not (paths := _paths_through(node)):
             for name, stores in uses_of(node):
                 if stores:
                     assigned.add(name)
                 yield from {name, *functions.get(name, ())} - assigned
+        elif may_skip or isinstance(node, ast.If):
+            ends = []  # what each path has assigned, unless it jumps elsewhere
+            for path in paths:
+                own = set(assigned)
+                yield from _read_first(path, own, functions, may_skip)
+                if not path or not isinstance(path[-1], _JUMPS):
+                    ends.append(own)
+            assigned |= set.intersection(*ends or [assigned])
+        else:
+            for path in paths:
+                yield from _read_first(path, assigned, functions, may_skip)
+
+
+def _paths_through(node: Any) -> list[list[ast.AST]]:
+    """Returns the ways through a compound statement, each as the nodes that run in turn."""
+    if isinstance(node, ast.If):
+        return [[node.test, *node.body], [node.test, *node.orelse]]
+    if isinstance(node, ast.For):
+        return [[node.iter, node.target, *node.body], node.orelse]
+    if isinstance(node, ast.While):
+        return [[node.test, *node.body], node.orelse]
+    if isinstance(node, ast.Try):
+        bodies = [node.body + node.orelse, *(handler.body for handler in node.handlers)]
+        return [body + node.finalbody for body in bodies]
+    if isinstance(node, ast.With):
+        is_suppressing = any(_called(each.context_expr) == "suppress" for each in node.items)
+        whole = node.items + node.body
+        return [whole, []] if is_suppressing else [whole]
+    if hasattr(node, "cases"):  # a `match`, which Python 3.9 lacks
+        return [[node.subject], *(list(ast.iter_child_nodes(case)) for case in node.cases)]
+    return []
 
 
 def _free_names(function: ast.FunctionDef | ast.Lambda) -> set[str]:

@@ -15,7 +15,6 @@ from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
 from teson.launch.state.holders import Change
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import is_data
 
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
@@ -108,11 +107,10 @@ class Surroundings:
         assert scope.frame is not None
         holders = self.census.holders
         if variables := holders.get(id(scope.frame)) or holders.get(id(scope.frame.f_globals)):
-            for name in (scope.source.temporaries - scope.source.shared) & variables.changes.keys():
-                value = variables.get(name)
-                is_carried = name in scope.source.carried and is_data(value)
+            unused = scope.source.temporaries - scope.source.carried
+            for name in unused & variables.changes.keys():
                 # Another file may read a global unseen, so what costs nothing is saved regardless.
-                if not is_carried and type(value) not in (int, float):
+                if type(variables.get(name)) not in (int, float):
                     variables.changes[name] = Change.UNUSED
 
     def _look(self) -> Found:

@@ -14,6 +14,7 @@ from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
 from teson.launch.state.holders import Change
+from teson.launch.state.offsets import load_offsets, save_offsets
 from teson.launch.state.registry import StateRegistry
 
 from .loop_scope import LoopScope
@@ -133,6 +134,7 @@ class Surroundings:
         return {
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
+            "offsets": save_offsets(self.census),
             "constants": self.constants.save(),
             "effects": (self.findings.rules, self.findings.next_trials),
         }
@@ -147,6 +149,7 @@ class Surroundings:
         _, self.findings.next_trials = saved.get("effects", ({}, {}))
         if "census" in saved:  # Earlier releases had none.
             failed += self._found.load(Found(**saved["census"]))
+            failed += load_offsets(self.census, saved.get("offsets", []))
             applies = self._workers.applies_edits
             if edits := self.constants.settle(set(saved["constants"]), applies):
                 ending = (

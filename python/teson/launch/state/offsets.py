@@ -1,0 +1,67 @@
+"""Restores how far a script has read the files that it holds open, as with `file.readline()`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import multiprocessing
+import os
+from typing import Any
+
+from .census import Census, runs_in_threads
+from .holders import Change, Holder, Path
+from .values import leaves_of
+from .variables import is_user_object
+
+Offset = tuple[str, Path, str, int]  # a variable's name and path, its file's name and offset
+
+
+def save_offsets(census: Census) -> list[Offset]:
+    """Returns those of the read-only files. A closed file or a pipe has none."""
+    if runs_in_threads():  # Even `tell()` could disturb another thread's reading.
+        return []
+    offsets = []
+    for holder in filter(_is_scripts_file, census.holders.values()):
+        file = holder.value
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            if not file.writable():
+                offsets.append((holder.name(), holder.path(), _name_of(file), _offset_of(file)))
+    return offsets
+
+
+def load_offsets(census: Census, offsets: list[Offset]) -> list[str]:
+    """Seeks in each file, and returns the names of the variables for which it cannot."""
+    # A thread or a loader's forked worker may be reading at the same offset.
+    may_seek = not runs_in_threads() and not multiprocessing.active_children()
+    failed = []
+    for name, path, file_name, offset in offsets:
+        with contextlib.suppress(OSError, ValueError, AttributeError, KeyError):
+            file = census.find(path).value
+            if _name_of(file) == file_name:
+                if may_seek and offset >= 0 and _offset_of(file) != offset:
+                    file.seek(offset)
+                if _offset_of(file) == offset:
+                    continue
+        failed.append(name)
+    return failed
+
+
+def _is_scripts_file(holder: Holder) -> bool:
+    """A library's own file is left alone, since it may lie beneath a decompressor or a parser."""
+    if not issubclass(type(holder.value), io.IOBase) or leaves_of(holder.path()):
+        return False
+    is_unused = any(parent.changes.get(key) == Change.UNUSED for parent, key in holder.lineage())
+    owner = holder.parent.owner() if holder.parent else holder
+    return not is_unused and (owner.is_namespace or is_user_object(owner.value))
+
+
+def _offset_of(file: Any) -> int:
+    """After `next()`, a text file tells only how far it has read ahead. That is negated."""
+    try:
+        return int(file.tell())
+    except OSError:
+        return -int(file.buffer.tell())
+
+
+def _name_of(file: io.IOBase) -> str:
+    return os.path.basename(str(getattr(file, "name", "")))

@@ -91,8 +91,9 @@ def _carried(loop: ast.For, scope: ast.AST, functions: dict[str, set[str]]) -> s
 
     # The loop is followed by the rest of its scope, or by the next turn of a loop around it.
     loops = (node for node in ast.walk(scope) if isinstance(node, (ast.For, ast.While)))
-    around = [[node] for node in loops if node is not loop and loop in ast.walk(node)]
-    for block in (list(_after(loop, scope)), *around):
+    blocks = [list(_after(loop, scope))]
+    blocks += ([node] for node in loops if node is not loop and loop in ast.walk(node))
+    for block in blocks:
         found.update(_read_first(block, set(assigned), functions, may_skip=True))
     return found
 
@@ -154,7 +155,7 @@ def _read_first(
                 yield from _read_first(path, assigned, functions, may_skip)
 
 
-def _paths_through(node: Any) -> list[list[ast.AST]]:
+def _paths_through(node: Any) -> Sequence[Sequence[ast.AST]]:
     """Returns the ways through a compound statement, each as the nodes that run in turn."""
     if isinstance(node, ast.If):
         return [[node.test, *node.body], [node.test, *node.orelse]]

@@ -348,7 +348,9 @@ NOT_WATCHED = frozenset(
     neptune huggingface_hub.inference""".split()
 )
 # Their attributes mirror native data, so only their replacement is noticed.
-NOT_ENTERED = frozenset("datasets enum evaluate pandas pathlib pyarrow PIL".split())
+NOT_ENTERED = frozenset("datasets enum evaluate pathlib pyarrow PIL".split())
+# The same, but a change of their length is noticed too, as when a table gets a row for each step.
+SEEN_BY_LENGTH = frozenset("pandas array.array builtins.bytearray".split())
 # They install hooks and wrappers whenever they need them, and so also in a restarted worker.
 SETS_ITSELF_UP = frozenset("peft transformers trl torch.utils.checkpoint".split())
 # Their modules with an empty `state_dict` derive their buffers from the longest input so far, as

@@ -413,7 +413,7 @@ class RandomGenerator(Holder):
 
 
 class Cursor(Holder):
-    """An iterator, whose progress can be seen but not set."""
+    """An iterator or a growing native container, whose progress can be seen but not set."""
 
     def _position(self) -> object:
         variables = getattr(self.value, "__dict__", {})
@@ -473,6 +473,8 @@ def kind_of(value: Any) -> type[Holder]:
     if issubclass(cls, type):
         return Attributes if is_user_class(value) else Holder
     if hasattr(cls, "__next__") and (cls.__module__ == "builtins" or is_unwatched(value)):
+        return Cursor
+    if is_declared(value, compat.SEEN_BY_LENGTH):
         return Cursor
     if is_unwatched(value) or is_declared(value, compat.NOT_ENTERED):
         return Holder

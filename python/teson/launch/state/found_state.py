@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import time
@@ -40,7 +41,7 @@ from .holders import (
 )
 from .packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attributes, state_of
-from .values import digest, is_data, leaves_of, memory_of, stamp
+from .values import digest, is_data, is_ordinary, leaves_of, memory_of, stamp
 from .variables import ATOMS, is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
@@ -94,7 +95,7 @@ class FoundState:
             entries = {k: v if type(v) in ATOMS else id(v) for k, v in members.items()}
             place = holder.path(), key
             if is_first:
-                self._first_variables[place] = id(value), _stamp(value), entries
+                self._first_variables[place] = id(value), self._stamp(value), entries
                 continue
 
             first_id, first_stamp, first_entries = self._first_variables.get(place, (0, 0, {}))
@@ -103,7 +104,9 @@ class FoundState:
                 if new and is_data([members.get(each) for each in new]):
                     keys = [WHOLE, *new] if type(value) is list else new
                     inside.changes = dict.fromkeys(keys, Change.STATE)
-            elif first_stamp != _stamp(value):
+                elif new:
+                    holder.changes[key] = Change.REBUILT
+            elif first_stamp != self._stamp(value):
                 holder.changes[key] = Change.REBUILT
 
         for path, changes in self._earlier_changes.items():
@@ -146,7 +149,7 @@ class FoundState:
             name = holder.name(key)
             if holder.changes[key] == Change.REBUILT:
                 if holder.is_namespace or is_user_object(holder.value):
-                    found.stamps.append((name, holder.path(), key, _stamp(value)))
+                    found.stamps.append((name, holder.path(), key, self._stamp(value)))
                 continue
             try:
                 packed[holder, key] = packer.entry(holder, key, value)
@@ -174,7 +177,7 @@ class FoundState:
                 # With a token's time of expiry, a restart would not fetch a new token.
                 found.lost.append(holder.name(key))
             elif type(value) is bool and is_doubtful:
-                found.stamps.append((*entry, _stamp(value)))
+                found.stamps.append((*entry, self._stamp(value)))
             else:
                 found.values.append((*entry, value))
         return found
@@ -261,9 +264,33 @@ class FoundState:
         for name, path, key, expected in found.stamps:
             with contextlib.suppress(KeyError):
                 value = self._census.find(path).get(key)
-                if value is not MISSING and _stamp(value) != expected:
+                if value is not MISSING and self._stamp(value) != expected:
                     failed.append(name)
         return failed
+
+    def _stamp(self, value: Any) -> int:
+        """Returns a quick digest of a value that another process can compare with.
+
+        It leaves out the kept weights, but not a copy of them, such as the best so far."""
+        if type(value) in _NUMERIC + ATOMS or is_ordinary(value):
+            return 0 if is_clock(value) else stamp(value)
+        parts = getattr(value, "__dict__", {}) if is_user_object(value) else value
+        if isinstance(value, torch.nn.Module):
+            parts = [value, *vars(value).values()] if is_user_object(value) else [value]
+        elif type(parts) in (dict, collections.OrderedDict):
+            parts = list(parts.values())
+        if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
+            return digest(type(value).__name__)
+
+        numbers = []
+        for part in parts[:LONG]:
+            if isinstance(part, torch.nn.Module):
+                numbers += filter(is_ordinary, itertools.islice(part.parameters(), LONG))
+            elif type(part) in _NUMERIC:
+                numbers.append(part)
+        weights = self._registry.weight_memory()
+        unkept = (each for each in numbers if memory_of(each) not in weights)
+        return digest([len(parts), *map(self._stamp, unkept)])
 
     def _partly_entered(self) -> Iterator[Holder]:
         """Yields the seemingly unchanged containers of which the census has entered only a part."""
@@ -315,19 +342,6 @@ def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:
         return digest(state_of(present)) == digest(state_of(value))
     is_comparable = is_data(value) and set not in map(type, leaves_of(value))
     return is_comparable and digest(present) == digest(value)
-
-
-def _stamp(value: Any) -> int:
-    """Returns a quick digest of a value that another process can compare with."""
-    if type(value) in _NUMERIC + ATOMS:
-        return 0 if is_clock(value) else stamp(value)
-    parts = getattr(value, "__dict__", {}) if is_user_object(value) else value
-    if type(parts) is dict:
-        parts = list(parts.values())
-    if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
-        return digest(type(value).__name__)
-    numbers = [_stamp(part) for part in parts[:LONG] if type(part) in _NUMERIC]
-    return digest([len(parts), *numbers])
 
 
 def is_clock(value: object) -> bool:

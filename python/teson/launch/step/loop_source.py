@@ -23,7 +23,7 @@ class LoopSource(NamedTuple):
     # Other code may still see these from an earlier iteration, as a hook or the code after it does.
     carried: frozenset[str] = frozenset()
     results: frozenset[str] = frozenset()  # The code after the loop reads them.
-    unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them at all.
+    unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them, and anew.
 
 
 def read_loop(frame: FrameType, place: str) -> LoopSource:
@@ -61,7 +61,10 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     body = [loop.target, *loop.body]
     stored = {name for node in body for name, stores in uses_of(node) if stores}
     stored.update(node.name for node in ast.walk(loop) if isinstance(node, ast.FunctionDef))
-    functions = {n.name: _free_names(n) for n in ast.walk(tree) if isinstance(n, ast.FunctionDef)}
+    functions: dict[str, set[str]] = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef):
+            functions.setdefault(node.name, set()).update(_free_names(node))
 
     # `losses[step] = loss` and `losses.append(loss)` change a variable without assigning it.
     changed = set(stored)
@@ -74,11 +77,12 @@ def _analyse(loop: ast.For, scope: ast.AST, tree: ast.AST) -> LoopSource:
     after = {node for node in names if node.lineno > (loop.end_lineno or 0)}
     later = {node.id for node in after}
     earlier = {node.id for node in names - after}
+    carried = _carried(loop, scope, functions) | _shared(loop, scope)
     return LoopSource(
         temporaries=frozenset(stored - set(_read_first(body, set(), functions, may_skip=False))),
-        carried=frozenset(_carried(loop, scope, functions) | _shared(loop, scope)),
+        carried=frozenset(carried),
         results=frozenset(changed & later),
-        unrelated=frozenset(later.difference(earlier, *functions.values())),
+        unrelated=frozenset(later.difference(earlier, carried, *functions.values())),
     )
 
 
@@ -89,24 +93,19 @@ def _carried(loop: ast.For, scope: ast.AST, functions: dict[str, set[str]]) -> s
     if any(isinstance(node, (ast.Break, ast.Continue)) for node in ast.walk(loop)):
         assigned = set()
 
-    # The loop is followed by the rest of its scope, or by the next turn of a loop around it.
-    loops = (node for node in ast.walk(scope) if isinstance(node, (ast.For, ast.While)))
-    blocks = [list(_after(loop, scope))]
-    blocks += ([node] for node in loops if node is not loop and loop in ast.walk(node))
-    for block in blocks:
-        found.update(_read_first(block, set(assigned), functions, may_skip=True))
+    # Follow the code from the loop's end outwards, to the end of its scope.
+    inner: ast.AST = loop
+    for outer in reversed([node for node in ast.walk(scope) if loop in ast.walk(node)]):
+        for field in ("body", "orelse", "handlers", "finalbody"):
+            block = getattr(outer, field, [])
+            rest = [node for node in block if node.lineno > loop.body[-1].lineno]
+            is_certain = inner in block  # An `else` or an `except` may not run.
+            known = assigned if is_certain else set(assigned)
+            found.update(_read_first(rest, known, functions, may_skip=True))
+        if outer is not loop and isinstance(outer, (ast.For, ast.While)):  # its next iteration
+            found.update(_read_first([outer], set(assigned), functions, may_skip=True))
+        inner = outer
     return found
-
-
-def _after(loop: ast.For, block: ast.AST) -> Iterator[ast.AST]:
-    """Yields the statements of `block` that follow the body of a loop within it."""
-    for node in ast.iter_child_nodes(block):
-        if node in loop.body:
-            continue
-        if getattr(node, "lineno", 0) > loop.body[-1].lineno:
-            yield node
-        else:
-            yield from _after(loop, node)
 
 
 def _shared(loop: ast.For, scope: ast.AST) -> set[str]:
@@ -181,7 +180,8 @@ def _free_names(function: ast.FunctionDef | ast.Lambda) -> set[str]:
     uses = [use for node in body for use in uses_of(node)]
     parameters = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)}
     assigned = {name for name, stores in uses if stores}
-    return {name for name, _ in uses} - parameters - assigned
+    in_defaults = {name for name, _ in uses_of(function.args)}
+    return ({name for name, _ in uses} - parameters - assigned) | in_defaults
 
 
 def _called(node: ast.AST) -> str | None:

@@ -282,7 +282,7 @@ class FoundState:
         if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
             return digest(type(value).__name__)
 
-        numbers = []
+        numbers: list[object] = []
         for part in parts[:LONG]:
             if isinstance(part, torch.nn.Module):
                 numbers += filter(is_ordinary, itertools.islice(part.parameters(), LONG))

@@ -14,7 +14,7 @@ import itertools
 import json
 import os
 import time
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from typing import Any
 
 import numpy
@@ -47,8 +47,10 @@ from .variables import ATOMS, is_user_object
 _SAVED_BYTES_MAX = 256 << 20
 _SUMMED_ENTRIES_MAX = 65_536
 _SUMMED_BYTES_MAX = 16_000_000
+_DEPTH_MAX = 4  # of the containers in which stages may leave their results
 _CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
 _NUMERIC = (int, float, torch.Tensor, numpy.ndarray)
+_COLLECTIONS = (list, dict, collections.defaultdict, collections.OrderedDict, collections.Counter)
 _CONTAINERS = (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
 Entry = tuple[str, Path, Hashable, Packed]  # a name, a holder, its key, and the value or stamp
@@ -72,8 +74,8 @@ class FoundState:
         self._registry = registry
         # The census is closed between outermost loops. These carry its findings to the next.
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
-        # Each has its id, its stamp, and the entries of a list or dict.
-        self._first_variables: dict[tuple[Path, Hashable], tuple[int, int, Entries]] = {}
+        self._first_stamps: dict[tuple[Path, Hashable], int] = {}  # of the variables
+        self._first_entries: dict[tuple[Path, int], Entries] = {}  # of `_collections`, with ids
         self._checksums: dict[Holder, int | None] = {}  # of long containers, as the loop began
 
     def _variables(self) -> Iterator[tuple[Holder, Hashable, Any]]:
@@ -82,31 +84,45 @@ class FoundState:
             if holder.is_namespace:
                 yield from ((holder, *pair) for pair in holder.members().items())
 
+    def _collections(self) -> Iterator[tuple[Path, Holder]]:
+        """Yields the lists and dicts in the script's variables and in its own objects.
+
+        Each comes with every path that leads to it from a variable, since aliases come and go."""
+        pending: list[tuple[Path, Any]] = [((key,), value) for _, key, value in self._variables()]
+        for path, value in pending:
+            holder = self._census.holders.get(id(value))
+            if not holder or holder.is_namespace:
+                continue
+            is_collection = type(value) in _COLLECTIONS
+            if is_collection:
+                yield path, holder
+            may_enter = len(path) < _DEPTH_MAX and holder.size() <= LONG
+            if may_enter and (is_collection or _is_own_object(value)):
+                pending += (((*path, key), each) for key, each in holder.members().items())
+
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
         self._census.update()
         self._checksums = {each: _checksum(each) for each in self._partly_entered()}
 
-        is_first = not self._first_variables
-        for holder, key, value in self._variables():
-            inside = self._census.holders.get(id(value)) if type(value) in (list, dict) else None
-            members = inside.members() if inside else {}
+        stamps = {(each.path(), key): self._stamp(value) for each, key, value in self._variables()}
+        collected = {}
+        for path, holder in self._collections():
             # Ids stand for objects, which this record must not keep alive.
-            entries = {k: v if type(v) in ATOMS else id(v) for k, v in members.items()}
-            place = holder.path(), key
-            if is_first:
-                self._first_variables[place] = id(value), self._stamp(value), entries
-                continue
+            members = holder.members().items()
+            entries = {key: each if type(each) in ATOMS else id(each) for key, each in members}
+            collected[path, id(holder.value)] = entries
+            first = self._first_entries.get((path, id(holder.value)))
+            if first is not None:
+                _mark_results(holder, different_entries(first, entries))
 
-            first_id, first_stamp, first_entries = self._first_variables.get(place, (0, 0, {}))
-            if inside and first_id == id(value):  # It may collect the results of skipped stages.
-                new = different_entries(first_entries, entries)
-                if new and is_data([members.get(each) for each in new]):
-                    keys = [WHOLE, *new] if type(value) is list else new
-                    inside.changes = dict.fromkeys(keys, Change.STATE)
-                elif new:
-                    holder.changes[key] = Change.REBUILT
-            elif first_stamp != self._stamp(value):
+        if not self._first_stamps:
+            self._first_stamps = stamps
+            self._first_entries = collected
+        for holder, key, value in self._variables():
+            place = holder.path(), key
+            is_followed = ((key,), id(value)) in self._first_entries
+            if not is_followed and stamps[place] != self._first_stamps.get(place):
                 holder.changes[key] = Change.REBUILT
 
         for path, changes in self._earlier_changes.items():
@@ -274,9 +290,9 @@ class FoundState:
         It leaves out the kept weights, but not a copy of them, such as the best so far."""
         if type(value) in _NUMERIC + ATOMS or is_ordinary(value):
             return 0 if is_clock(value) else stamp(value)
-        parts = getattr(value, "__dict__", {}) if is_user_object(value) else value
+        parts = getattr(value, "__dict__", {}) if _is_own_object(value) else value
         if isinstance(value, torch.nn.Module):
-            parts = [value, *vars(value).values()] if is_user_object(value) else [value]
+            parts = [value]
         elif type(parts) in (dict, collections.OrderedDict):
             parts = list(parts.values())
         if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
@@ -308,6 +324,22 @@ class FoundState:
             if not first or first != _checksum(holder):
                 doubtful.append(holder)
         return [each.name() for each in doubtful]
+
+
+def _is_own_object(value: object) -> bool:
+    """Whether only the script sets its attributes. A trainer sets some of a module's."""
+    return is_user_object(value) and not isinstance(value, torch.nn.Module)
+
+
+def _mark_results(holder: Holder, keys: Collection[Hashable]) -> None:
+    """Marks what a list or dict has gained between loops: the results of stages, perhaps, which a
+    restart skips. What cannot be saved is checked."""
+    values = map(holder.members().get, keys)
+    if keys and all(is_data(each) or _is_own_object(each) for each in values):
+        changed = [WHOLE, *keys] if type(holder) is Elements else keys
+        holder.changes = dict.fromkeys(changed, Change.STATE)
+    elif keys and holder.parent:
+        holder.parent.changes[holder.key] = Change.REBUILT
 
 
 def _checksum(holder: Holder) -> int | None:

@@ -8,6 +8,8 @@ import multiprocessing
 import os
 from typing import Any
 
+from torch.utils.data import Dataset
+
 from .census import Census, runs_in_threads
 from .holders import Change, Holder, Path
 from .values import leaves_of
@@ -47,12 +49,15 @@ def load_offsets(census: Census, offsets: list[Offset]) -> list[str]:
 
 
 def _is_scripts_file(holder: Holder) -> bool:
-    """A library's own file is left alone, since it may lie beneath a decompressor or a parser."""
+    """A library's own file is left alone, since it may lie beneath a decompressor or a parser. So
+    is a data set's, which its loader reads again."""
     if not issubclass(type(holder.value), io.IOBase) or leaves_of(holder.path()):
         return False
     is_unused = any(parent.changes.get(key) == Change.UNUSED for parent, key in holder.lineage())
     owner = holder.parent.owner() if holder.parent else holder
-    return not is_unused and (owner.is_namespace or is_user_object(owner.value))
+    if is_unused or isinstance(owner.value, Dataset):
+        return False
+    return owner.is_namespace or is_user_object(owner.value)
 
 
 def _offset_of(file: Any) -> int:

@@ -184,6 +184,12 @@ class FoundState:
                 if not error.is_harmless:
                     found.lost.append(name)
 
+        # The census does not watch a gradient scaler, since that would make the host wait.
+        for _, key, value in self._variables():
+            is_scaler = issubclass(type(value), torch.amp.GradScaler) and value.is_enabled()
+            if is_scaler and id(value) not in self._registry.parts():
+                found.lost.append(str(key))
+
         # Whether a value is safe to restore depends on what was lost beside it.
         for (holder, key), value in packed.items():
             entry = holder.name(key), holder.path(), key

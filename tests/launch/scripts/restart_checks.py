@@ -1,6 +1,7 @@
 """What a restart restores, and what it costs. The arguments name the checks to run."""
 
 import pathlib
+import re
 import shutil
 import sys
 import tempfile
@@ -89,8 +90,9 @@ for stage, make in enumerate([dict, Node, dict]):
         optimizer.step(), model.zero_grad()
     results.append({"all": results})
 """
+    # An inner loop may be empty, so `batch` may be state. It cannot be saved, and so is named.
     text, is_same = after_restarts(trees, [5], replicas=2)
-    assert is_same and "teson:" not in text, text
+    assert is_same and set(re.findall("`(.*?)`", text)) == {"batch"}, text
 
     for parent in ("tree", "[tree]"):
         code = f"""

@@ -119,6 +119,7 @@ def test_train(case, name, faults, status):
     assert_console(run, status, f"train_{name}")
 
 
+@pytest.mark.cold  # as the exception under launch
 def test_train_with_a_model_that_raises(case):
     assert_console(case.start(sets=model("Raises")), 1, "train_exception")
 

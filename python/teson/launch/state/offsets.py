@@ -12,10 +12,10 @@ from torch.utils.data import Dataset
 
 from .census import Census, runs_in_threads
 from .holders import Change, Holder, Path
-from .values import leaves_of
+from .values import digest, leaves_of
 from .variables import is_user_object
 
-Offset = tuple[str, Path, str, int]  # a variable's name and path, its file's name and offset
+Offset = tuple[str, Path, int, int]  # a variable's name and path, its file's name and offset
 
 
 def save_offsets(census: Census) -> list[Offset]:
@@ -25,8 +25,8 @@ def save_offsets(census: Census) -> list[Offset]:
     offsets = []
     for holder in filter(_is_scripts_file, census.holders.values()):
         file = holder.value
-        with contextlib.suppress(OSError, ValueError, AttributeError):
-            if not file.writable():
+        with contextlib.suppress(Exception):  # A script's own class of file may raise anything.
+            if file.readable() and not file.writable():
                 offsets.append((holder.name(), holder.path(), _name_of(file), _offset_of(file)))
     return offsets
 
@@ -37,7 +37,7 @@ def load_offsets(census: Census, offsets: list[Offset]) -> list[str]:
     may_seek = not runs_in_threads() and not multiprocessing.active_children()
     failed = []
     for name, path, file_name, offset in offsets:
-        with contextlib.suppress(OSError, ValueError, AttributeError, KeyError):
+        with contextlib.suppress(Exception):
             file = census.find(path).value
             if _name_of(file) == file_name:
                 if may_seek and offset >= 0 and _offset_of(file) != offset:
@@ -68,5 +68,6 @@ def _offset_of(file: Any) -> int:
         return -int(file.buffer.tell())
 
 
-def _name_of(file: io.IOBase) -> str:
-    return os.path.basename(str(getattr(file, "name", "")))
+def _name_of(file: io.IOBase) -> int:
+    """Returns a digest of the base name, since a URL may hold a secret."""
+    return digest(os.path.basename(str(getattr(file, "name", ""))))

@@ -137,13 +137,13 @@ TORCH = Dependency(
     "2.8 to 2.13",
     {
         "torch": "_foreach_norm _foreach_copy_ _foreach_add_ save= load=",
-        "torch:Tensor": "_version",
+        "torch:Tensor": "_version _backward_hooks _post_accumulate_grad_hooks",
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
-        "_disabled_torch_function_impl DispatchKey",
+        "_disabled_torch_function_impl DisableTorchFunctionSubclass DispatchKey",
         "torch.distributed": "init_process_group=",
         "torch.nn:Module": "_apply self._modules self._parameters self._buffers "
-        "self._non_persistent_buffers_set "
+        "self._non_persistent_buffers_set self._backward_hooks self._backward_pre_hooks "
         "self._forward_pre_hooks self._forward_hooks",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
@@ -159,7 +159,7 @@ TORCH_SHARDED = Dependency(
     "torch",
     "2.8 to 2.13",
     {
-        "torch:Tensor": "_make_wrapper_subclass _backward_hooks _post_accumulate_grad_hooks",
+        "torch:Tensor": "_make_wrapper_subclass",
         "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr _storage_Use_Count "
         "_will_engine_execute_node",
         "torch:UntypedStorage": "_cdata",
@@ -348,7 +348,7 @@ NOT_WATCHED = frozenset(
     neptune huggingface_hub.inference""".split()
 )
 # Their attributes mirror native data, so only their replacement is noticed.
-NOT_ENTERED = frozenset("datasets enum evaluate pathlib pyarrow PIL".split())
+NOT_ENTERED = frozenset("datasets enum evaluate numpy.memmap pathlib pyarrow PIL".split())
 # The same, but a change of their length is noticed too, as when a table gets a row for each step.
 SEEN_BY_LENGTH = frozenset("pandas array.array builtins.bytearray".split())
 # They install hooks and wrappers whenever they need them, and so also in a restarted worker.

@@ -161,6 +161,8 @@ class TapedIterator:
         return self.tape.call(self.fetch)
 
     def __getattr__(self, name: str) -> Any:
+        if name in ("send", "throw"):  # The tape has no record of what they pass.
+            self.tape.is_repeatable = False
         return getattr(object.__getattribute__(self, "source"), name)
 
     def __reduce_ex__(self, protocol: Any) -> Any:

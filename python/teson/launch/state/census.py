@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import itertools
 import os
+import queue
 import sys
 import threading
 import traceback
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from types import FrameType
-from typing import Callable
+from typing import Any, Callable
 
 import torch
 
@@ -25,6 +26,7 @@ from .holders import (
     Array,
     Attributes,
     Change,
+    Cursor,
     Holder,
     Path,
     Table,
@@ -138,6 +140,12 @@ class Census:
             holder = holder.children.get(key) or self.holders[id(holder.members()[key])]
         return holder
 
+    def variables(self) -> Iterator[tuple[Holder, Hashable, Any]]:
+        """Yields the namespace, name and value of each of the script's variables."""
+        for holder in self._root.children.values():
+            if holder.is_namespace:
+                yield from ((holder, *pair) for pair in holder.members().items())
+
     def inside(self, value: object) -> set[Holder]:
         """Returns the holders that an object refers to, other than through global variables."""
         found: set[Holder] = set()
@@ -164,25 +172,24 @@ class Census:
         pending = [self.holders[number] for number in referrers if number in self.holders]
         pending += (each for each in changed if id(each.value) not in loose)
         self._weight_memory = self._registry.weight_memory()
-        # Temporaries come last, so that they name only the objects that have no other path.
-        self._walk(pending, loose, self.temporaries)
-        namespaces = [each for each in pending if each.is_namespace]
-        return pending + self._walk(namespaces, loose, hidden=())
+        # Temporaries and sets come last, so that they name only objects that have no other path.
+        self._walk(pending, loose, is_last=False)
+        deferred = [each for each in pending if each.is_namespace or type(each.value) is set]
+        return pending + self._walk(deferred, loose, is_last=True)
 
-    def _walk(
-        self, pending: list[Holder], loose: dict[int, Holder], hidden: Collection[str]
-    ) -> list[Holder]:
+    def _walk(self, pending: list[Holder], loose: dict[int, Holder], is_last: bool) -> list[Holder]:
         """Attaches all that is new below the `pending` holders, and returns them with the new ones.
 
-        `loose` holders are reused, with their records. Variables with `hidden` names are
-        skipped."""
+        `loose` holders are reused, with their records. Only the last walk enters temporaries and
+        sets."""
         optimizers = self._registry.of_type(torch.optim.Optimizer).values()
         skipped = {id(getattr(each, "state", None)) for each in optimizers}
         for parent in pending:  # It grows, which makes the walk breadth first.
             for key, value in parent.members().items():
                 if type(value) in ATOMS or id(value) in skipped:
                     continue
-                if parent.is_namespace and key in hidden:
+                is_temporary = parent.is_namespace and key in self.temporaries
+                if (is_temporary or type(parent.value) is set) and not is_last:
                     continue
                 if known := self.holders.get(id(value)):
                     known.referrers.add(id(parent.value))
@@ -195,8 +202,11 @@ class Census:
     def _make(self, value: object, parent: Holder) -> Holder:
         """Returns a holder for a newly found object, with its first record."""
         kind = kind_of(value)
-        if kind is Array and memory_of(value) in self._weight_memory:
-            kind = Holder
+        if kind in (Array, Cursor) and memory_of(value) in self._weight_memory:
+            kind = Holder if kind is Array else Attributes
+        # These hold ordinary state in a script that has no threads.
+        if issubclass(type(value), queue.Queue) or type(value) is threading.local:
+            kind = Attributes if parent.is_scripts_own() and not runs_in_threads() else Holder
         is_library = parent.parent and kind is Attributes and not is_user_object(value)
         if is_library:
             attributes = getattr(value, "__dict__", {}).values()

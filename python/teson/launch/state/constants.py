@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .census import Census, Place
-from .found_state import is_clock
+from .stamps import is_clock
 from .values import digest
 
 

@@ -10,11 +10,9 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
-import itertools
 import json
 import os
-import time
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Hashable, Iterator
 from typing import Any
 
 import numpy
@@ -22,35 +20,31 @@ import torch
 
 from teson.launch import Refusal
 
+from .between_loops import BetweenLoops
 from .census import HOLDERS_MAX, Census
 from .holders import (
-    LONG,
     MEMBERS_MAX,
     MISSING,
+    ORDER,
     WHOLE,
     Array,
     Change,
     Cursor,
     Elements,
-    Entries,
     Holder,
     Path,
     RandomGenerator,
     Table,
-    different_entries,
 )
 from .packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attributes, state_of
-from .values import digest, is_data, is_ordinary, leaves_of, memory_of, stamp
-from .variables import ATOMS, is_user_object
+from .stamps import NUMERIC, stamp_of
+from .values import digest, is_data, leaves_of, memory_of
+from .variables import is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
 _SUMMED_ENTRIES_MAX = 65_536
 _SUMMED_BYTES_MAX = 16_000_000
-_DEPTH_MAX = 4  # of the containers in which stages may leave their results
-_CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
-_NUMERIC = (int, float, torch.Tensor, numpy.ndarray)
-_COLLECTIONS = (list, dict, collections.defaultdict, collections.OrderedDict, collections.Counter)
 _CONTAINERS = (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
 Entry = tuple[str, Path, Hashable, Packed]  # a name, a holder, its key, and the value or stamp
@@ -74,57 +68,14 @@ class FoundState:
         self._registry = registry
         # The census is closed between outermost loops. These carry its findings to the next.
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
-        self._first_stamps: dict[tuple[Path, Hashable], int] = {}  # of the variables
-        self._first_entries: dict[tuple[Path, int], Entries] = {}  # of `_collections`, with ids
+        self._between_loops = BetweenLoops(census, registry)
         self._checksums: dict[Holder, int | None] = {}  # of long containers, as the loop began
-
-    def _variables(self) -> Iterator[tuple[Holder, Hashable, Any]]:
-        """Yields the namespace, name and value of each of the script's variables."""
-        for holder in self._census.find(()).children.values():
-            if holder.is_namespace:
-                yield from ((holder, *pair) for pair in holder.members().items())
-
-    def _collections(self) -> Iterator[tuple[Path, Holder]]:
-        """Yields the lists and dicts in the script's variables and in its own objects.
-
-        Each comes with every path that leads to it from a variable, since aliases come and go."""
-        pending: list[tuple[Path, Any]] = [((key,), value) for _, key, value in self._variables()]
-        for path, value in pending:
-            holder = self._census.holders.get(id(value))
-            if not holder or holder.is_namespace:
-                continue
-            is_collection = type(value) in _COLLECTIONS
-            if is_collection:
-                yield path, holder
-            may_enter = len(path) < _DEPTH_MAX and holder.size() <= LONG
-            if may_enter and (is_collection or _is_own_object(value)):
-                pending += (((*path, key), each) for key, each in holder.members().items())
 
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
         self._census.update()
         self._checksums = {each: _checksum(each) for each in self._partly_entered()}
-
-        stamps = {(each.path(), key): self._stamp(value) for each, key, value in self._variables()}
-        collected = {}
-        for path, holder in self._collections():
-            # Ids stand for objects, which this record must not keep alive.
-            members = holder.members().items()
-            entries = {key: each if type(each) in ATOMS else id(each) for key, each in members}
-            collected[path, id(holder.value)] = entries
-            first = self._first_entries.get((path, id(holder.value)))
-            if first is not None:
-                _mark_results(holder, different_entries(first, entries))
-
-        if not self._first_stamps:
-            self._first_stamps = stamps
-            self._first_entries = collected
-        for holder, key, value in self._variables():
-            place = holder.path(), key
-            is_followed = ((key,), id(value)) in self._first_entries
-            if not is_followed and stamps[place] != self._first_stamps.get(place):
-                holder.changes[key] = Change.REBUILT
-
+        self._between_loops.mark_changes()
         for path, changes in self._earlier_changes.items():
             with contextlib.suppress(KeyError):
                 self._census.find(path).changes |= changes
@@ -136,9 +87,10 @@ class FoundState:
         the iterations that the worker skips."""
         known = set(self._census.find(()).children.values())
         places = self._census.update(is_thorough=False)
-        places += ((holder, key) for holder, key, _ in self._variables() if holder not in known)
+        variables = self._census.variables()
+        places += ((holder, key) for holder, key, _ in variables if holder not in known)
         for holder, key in places:
-            is_number = type(holder.get(key)) in _NUMERIC and key in holder.changes
+            is_number = type(holder.get(key)) in NUMERIC and key in holder.changes
             if holder.has_attributes and not is_number:
                 holder.changes[key] = Change.REBUILT
 
@@ -161,11 +113,13 @@ class FoundState:
         packed = {}
         with_objects = set()  # the holders of a changed entry that is not data
         private = set()  # the scopes of credentials
+        advanced = []  # the names of iterators and caches, which a flag does not stand for
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
             if holder.changes[key] == Change.REBUILT:
-                if holder.is_namespace or is_user_object(holder.value):
-                    found.stamps.append((name, holder.path(), key, self._stamp(value)))
+                is_own = holder.is_namespace or is_user_object(holder.value)
+                if is_own and not leaves_of(holder.path()):  # An object as a key cannot be sent.
+                    found.stamps.append((name, holder.path(), key, stamp_of(value, self._registry)))
                 continue
             try:
                 packed[holder, key] = packer.entry(holder, key, value)
@@ -182,10 +136,10 @@ class FoundState:
             except NotData as error:
                 with_objects.add(holder)
                 if not error.is_harmless:
-                    found.lost.append(name)
+                    (advanced if type(holder) is Cursor else found.lost).append(name)
 
         # The census does not watch a gradient scaler, since that would make the host wait.
-        for _, key, value in self._variables():
+        for _, key, value in self._census.variables():
             is_scaler = issubclass(type(value), torch.amp.GradScaler) and value.is_enabled()
             if is_scaler and id(value) not in self._registry.parts():
                 found.lost.append(str(key))
@@ -199,9 +153,10 @@ class FoundState:
                 # With a token's time of expiry, a restart would not fetch a new token.
                 found.lost.append(holder.name(key))
             elif type(value) is bool and is_doubtful:
-                found.stamps.append((*entry, self._stamp(value)))
+                found.stamps.append((*entry, stamp_of(value, self._registry)))
             else:
                 found.values.append((*entry, value))
+        found.lost += advanced
         return found
 
     def _unkept_changes(self) -> Iterator[tuple[Holder, Hashable, Any]]:
@@ -272,6 +227,7 @@ class FoundState:
             except KeyError:
                 failed.append(name)
 
+        values.sort(key=lambda each: each[2] == ORDER)  # A dict needs all its entries first.
         for name, holder, key, value in values:
             try:
                 if id(value) in self._census.holders or not _is_equal(holder, key, value):
@@ -286,33 +242,9 @@ class FoundState:
         for name, path, key, expected in found.stamps:
             with contextlib.suppress(KeyError):
                 value = self._census.find(path).get(key)
-                if value is not MISSING and self._stamp(value) != expected:
+                if value is not MISSING and stamp_of(value, self._registry) != expected:
                     failed.append(name)
         return failed
-
-    def _stamp(self, value: Any) -> int:
-        """Returns a quick digest of a value that another process can compare with.
-
-        It leaves out the kept weights, but not a copy of them, such as the best so far."""
-        if type(value) in _NUMERIC + ATOMS or is_ordinary(value):
-            return 0 if is_clock(value) else stamp(value)
-        parts = getattr(value, "__dict__", {}) if _is_own_object(value) else value
-        if isinstance(value, torch.nn.Module):
-            parts = [value]
-        elif type(parts) in (dict, collections.OrderedDict):
-            parts = list(parts.values())
-        if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
-            return digest(type(value).__name__)
-
-        numbers: list[object] = []
-        for part in parts[:LONG]:
-            if isinstance(part, torch.nn.Module):
-                numbers += filter(is_ordinary, itertools.islice(part.parameters(), LONG))
-            elif type(part) in _NUMERIC:
-                numbers.append(part)
-        weights = self._registry.weight_memory()
-        unkept = (each for each in numbers if memory_of(each) not in weights)
-        return digest([len(parts), *map(self._stamp, unkept)])
 
     def _partly_entered(self) -> Iterator[Holder]:
         """Yields the seemingly unchanged containers of which the census has entered only a part."""
@@ -330,22 +262,6 @@ class FoundState:
             if not first or first != _checksum(holder):
                 doubtful.append(holder)
         return [each.name() for each in doubtful]
-
-
-def _is_own_object(value: object) -> bool:
-    """Whether only the script sets its attributes. A trainer sets some of a module's."""
-    return is_user_object(value) and not isinstance(value, torch.nn.Module)
-
-
-def _mark_results(holder: Holder, keys: Collection[Hashable]) -> None:
-    """Marks what a list or dict has gained between loops: the results of stages, perhaps, which a
-    restart skips. What cannot be saved is checked."""
-    values = map(holder.members().get, keys)
-    if keys and all(is_data(each) or _is_own_object(each) for each in values):
-        changed = [WHOLE, *keys] if type(holder) is Elements else keys
-        holder.changes = dict.fromkeys(changed, Change.STATE)
-    elif keys and holder.parent:
-        holder.parent.changes[holder.key] = Change.REBUILT
 
 
 def _checksum(holder: Holder) -> int | None:
@@ -380,10 +296,3 @@ def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:
         return digest(state_of(present)) == digest(state_of(value))
     is_comparable = is_data(value) and set not in map(type, leaves_of(value))
     return is_comparable and digest(present) == digest(value)
-
-
-def is_clock(value: object) -> bool:
-    """Whether it is a time within this process's life, as scripts take to measure their speed."""
-    if type(value) is int and 1e10 < value < 1e19:  # nanoseconds
-        value /= 1e9
-    return type(value) is float and any(start - 60 <= value <= now() for now, start in _CLOCKS)

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import contextvars
 import enum
 import functools
 import itertools
 import operator
+import threading
 import types
 import zlib
 from collections.abc import Collection, Hashable, Iterator
-from typing import Any
+from typing import Any, Callable
 
 import numpy
 import torch
@@ -27,19 +29,21 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from .registry import GENERATORS, load_state, state_of
 from .values import digest, stamp
-from .variables import ATOMS, Variable, is_user_class
+from .variables import ATOMS, Variable, is_user_class, is_user_object
 
 Path = tuple[Hashable, ...]  # the keys that lead from the census's roots to a value
 Entries = dict[Any, Any]
 
 MISSING: Any = object()  # the value of a key that is absent
 WHOLE = ""  # the key under which a list, set, tensor or generator changes as a whole
+ORDER = "\0order"  # the key under which a dict has the list of its keys
 LONG = 64  # A container with more entries is probably a data set, and is rarely compared.
 MEMBERS_MAX = 1024  # Of a container with more entries, only the first LONG are entered.
 _COPIED_BYTES_MAX = 1 << 20
 _HASHED_BYTES_MAX = 64 << 20
 _MODULE_TABLES = {"_modules", "_parameters", "_buffers", "_forward_hooks", "_forward_pre_hooks"}
 _MODULE_INTERNALS = vars(Module()).keys() - _MODULE_TABLES
+_CACHED_FUNCTION = type(functools.cache(len))
 
 
 class Change(enum.Enum):
@@ -111,6 +115,11 @@ class Holder:
         """Returns the nearest object or namespace, of which a container or tensor is a part."""
         return self if self.has_attributes or not self.parent else self.parent.owner()
 
+    def is_scripts_own(self) -> bool:
+        """Whether its `owner` is a namespace, or an instance of one of the script's classes."""
+        owner = self.owner()
+        return owner.is_namespace or is_user_object(owner.value)
+
     def scope(self) -> Holder | None:
         """Returns the object, namespace or closure whose variables belong together."""
         owner = self.owner()
@@ -126,7 +135,7 @@ class Holder:
         if self.is_namespace or not self.parent:
             return str(key)
         own = self.parent.name(self.key)
-        if key in (WHOLE, "cell_contents", "_modules", "_buffers", "_parameters"):
+        if key in (WHOLE, ORDER, "cell_contents", "_modules", "_buffers", "_parameters"):
             return own
         if self.has_attributes or self.key in _MODULE_TABLES:
             return f"{own}.{key}"
@@ -163,19 +172,29 @@ class Table(Holder):
 
     def read(self) -> Entries:
         """Returns a shallow copy of the present entries."""
-        return dict(dict.items(self.value))
+        return dict(self._base().items(self.value))
+
+    def _base(self) -> Any:
+        """A subclass's own methods might have effects, but an OrderedDict has its own order."""
+        is_ordered = issubclass(type(self.value), collections.OrderedDict)
+        return collections.OrderedDict if is_ordered else dict
 
     def record(self) -> None:
+        earlier = self.recorded
         self.recorded = self.read()
         if type(self) is Table:
-            self.view = dict.values(self.value)
+            self.view = self._base().values(self.value)
+            # Assigning the changed entries repeats only the order of a dict that has grown.
+            if not are_identical(earlier, list(self.recorded)[: len(earlier)]):
+                self.changes[ORDER] = Change.STATE
 
     def has_changed(self, is_thorough: bool) -> bool:
         size = dict.__len__(self.value)
         if size > LONG and not is_thorough and not self.changes:
             return size != len(self.recorded)
-        has_values = are_identical(dict.values(self.value), self.recorded.values())
-        return not (has_values and are_identical(dict.keys(self.value), self.recorded))
+        base = self._base()
+        has_values = are_identical(base.values(self.value), self.recorded.values())
+        return not (has_values and are_identical(base.keys(self.value), self.recorded))
 
     def differences(self) -> Entries:
         return different_entries(self.recorded, self.read())
@@ -188,12 +207,17 @@ class Table(Holder):
     def size(self) -> int:
         return 0 if self.has_attributes else len(self.recorded)
 
-    def assign(self, key: Hashable, value: object) -> None:
-        # A subclass's own methods might have effects, but an OrderedDict must track its order.
-        base: Any = dict
-        if isinstance(self.value, collections.OrderedDict):
-            base = collections.OrderedDict
-        if value is MISSING:
+    def get(self, key: Hashable) -> Any:
+        return list(self.recorded) if key == ORDER else super().get(key)
+
+    def assign(self, key: Hashable, value: Any) -> None:
+        base = self._base()
+        if key == ORDER:
+            present = self.read()
+            for each in filter(present.__contains__, value):
+                self.assign(each, MISSING)
+                self.assign(each, present[each])
+        elif value is MISSING:
             base.pop(self.value, key, None)
         else:
             base.__setitem__(self.value, key, value)
@@ -211,6 +235,8 @@ class Attributes(Table):
         self.is_namespace = type(value) is dict  # the globals of a module
         if self.is_namespace:
             self._variables = value
+        elif type(value) is threading.local:
+            self._variables = vars(value)  # those of this thread
         else:
             with contextlib.suppress(AttributeError, TypeError):
                 self._variables = object.__getattribute__(value, "__dict__")
@@ -311,9 +337,11 @@ class Elements(Holder):
         return {WHOLE: new}
 
     def members(self) -> Entries:
-        if isinstance(self.value, set):  # Its order differs between processes.
-            return {}
         count = LONG if self.size() > MEMBERS_MAX else None
+        if isinstance(self.value, set):
+            # Its order differs between processes. These keys are not data, so no path is sent.
+            objects = (each for each in self._elements[:count] if type(each) not in ATOMS)
+            return {(set, id(each)): each for each in objects if is_user_object(each)}
         return _with_attributes(dict(enumerate(self._elements[:count])), self.value)
 
     def size(self) -> int:
@@ -382,6 +410,15 @@ class Array(Holder):
             value = value.copy() if type(value) is numpy.ndarray else value.detach().clone()
         return {WHOLE: value}
 
+    def members(self) -> Entries:
+        count = LONG if self.size() > MEMBERS_MAX else None
+        return dict(enumerate(self.value.flat[:count])) if self.size() else {}
+
+    def size(self) -> int:
+        """Only an array of Python objects counts as a container."""
+        has_objects = type(self.value) is numpy.ndarray and self.value.dtype == object
+        return self.value.size if has_objects else 0
+
     def assign(self, key: Hashable, value: Any) -> None:
         if value is MISSING or value is self.value:
             return
@@ -412,10 +449,28 @@ class RandomGenerator(Holder):
         load_state(self.value, value)
 
 
+def _version_of(tensor: torch.Tensor) -> int:
+    with torch._C.DisableTorchFunctionSubclass():  # A lazy parameter refuses to be asked.
+        return 0 if tensor.is_inference() else tensor._version
+
+
+# For each class, a function whose result changes with the native state of an instance.
+_POSITIONS: dict[type, Callable[[Any], object]] = {
+    torch.Tensor: _version_of,
+    numpy.ndarray: lambda array: stamp(numpy.asarray(array)),
+    numpy.random.SeedSequence: lambda seeds: seeds.n_children_spawned,
+    contextvars.ContextVar: lambda variable: stamp(variable.get(None)),
+    _CACHED_FUNCTION: lambda function: function.cache_info().misses,
+}
+
+
 class Cursor(Holder):
-    """An iterator or a growing native container, whose progress can be seen but not set."""
+    """An iterator or another native object, whose changes can be seen but not made."""
 
     def _position(self) -> object:
+        for cls, position in _POSITIONS.items():
+            if issubclass(type(self.value), cls):
+                return position(self.value)
         variables = getattr(self.value, "__dict__", {})
         if "tape" in variables:  # See data/tape.py.
             return variables["tape"].calls
@@ -426,6 +481,10 @@ class Cursor(Holder):
 
     def has_changed(self, is_thorough: bool) -> bool:
         return self._position() != self._recorded_position
+
+    def members(self) -> Entries:
+        is_array = issubclass(type(self.value), (torch.Tensor, numpy.ndarray))
+        return _with_attributes({}, self.value) if is_array else {}
 
 
 def is_declared(value: Any, declared: frozenset[str]) -> bool:
@@ -463,7 +522,7 @@ def kind_of(value: Any) -> type[Holder]:
         return Elements
     if cls in (torch.Tensor, torch.nn.Parameter, ShardedTensor):
         is_dense = value.layout == torch.strided and not value.is_nested
-        return Array if is_dense else Holder
+        return Array if is_dense else Cursor
     if cls is numpy.ndarray:
         return Array
     if cls in GENERATORS:
@@ -478,6 +537,11 @@ def kind_of(value: Any) -> type[Holder]:
         return Cursor
     if is_unwatched(value) or is_declared(value, compat.NOT_ENTERED):
         return Holder
+    if cls is _CACHED_FUNCTION:
+        code = getattr(value.__wrapped__, "__code__", None)
+        return Cursor if code and is_user_file(code.co_filename) else Holder
+    if issubclass(cls, tuple(_POSITIONS)):
+        return Cursor
     if issubclass(cls, types.ModuleType):
         is_own = is_user_file(object.__getattribute__(value, "__dict__").get("__file__"))
         return Attributes if is_own else Holder
@@ -498,6 +562,8 @@ def _implied_by(value: Any) -> Entries:
     cls = type(value)
     if cls is types.MethodType:
         return {"__self__": value.__self__, "__func__": value.__func__}
+    if cls in (types.BuiltinMethodType, types.MethodWrapperType):
+        return {"__self__": value.__self__}
     if cls is functools.partial:
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
     if issubclass(cls, type):

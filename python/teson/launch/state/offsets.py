@@ -13,7 +13,6 @@ from torch.utils.data import Dataset
 from .census import Census, runs_in_threads
 from .holders import Change, Holder, Path
 from .values import digest, leaves_of
-from .variables import is_user_object
 
 Offset = tuple[str, Path, int, int]  # a variable's name and path, its file's name and offset
 
@@ -55,9 +54,7 @@ def _is_scripts_file(holder: Holder) -> bool:
         return False
     is_unused = any(parent.changes.get(key) == Change.UNUSED for parent, key in holder.lineage())
     owner = holder.parent.owner() if holder.parent else holder
-    if is_unused or isinstance(owner.value, Dataset):
-        return False
-    return owner.is_namespace or is_user_object(owner.value)
+    return owner.is_scripts_own() and not (is_unused or isinstance(owner.value, Dataset))
 
 
 def _offset_of(file: Any) -> int:

@@ -205,4 +205,6 @@ def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:
     uses = [use for child in children for use in uses_of(child)]
     if hasattr(node, "generators"):  # A comprehension's variables are its own.
         uses = [(name, stores) for name, stores in uses if (name, True) not in uses]
+    if isinstance(node, (ast.BoolOp, ast.IfExp)):  # A `:=` in it may leave the old value.
+        yield from ((name, False) for name, stores in uses if stores)
     yield from uses

@@ -43,7 +43,6 @@ from teson.launch.state.merging import RULES, are_close, predictions
 from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import change_marker, is_data
-from teson.launch.state.variables import is_user_object
 
 from .repetition import Backup, without_logs
 from .rounds import RoundKind, Workers, is_power_of_two
@@ -216,6 +215,7 @@ class SideEffects:
     def _staying(self, values: Values, objects: dict[Place, bool]) -> list[Place]:
         """Returns the changes that cannot be undone, and those that belong with them."""
         with_objects = {holder for holder, _ in objects}
+        has_new_objects = any(type(holder) is not Cursor for holder in with_objects)
         flags = {place for place, value in values.items() if type(value) in (bool, str)}
         with_data = {holder.owner() for holder, _ in values.keys() - flags}
 
@@ -233,7 +233,7 @@ class SideEffects:
             # A flag may say that this process has set something up, such as a hook.
             is_latch = holder.is_namespace or isinstance(holder.value, torch.nn.Module)
             is_lone = is_latch and holder not in with_data
-            return (holder, key) in flags and bool(objects or is_lone)
+            return (holder, key) in flags and (has_new_objects or is_lone)
 
         return [place for place in values if stays(*place)]
 
@@ -245,8 +245,7 @@ class SideEffects:
             return False
         is_first = holder.name(key) not in self.findings.set_up
         self.findings.set_up.add(holder.name(key))
-        owner = holder.owner()
-        return is_first and not owner.is_namespace and not is_user_object(owner.value)
+        return is_first and not holder.is_scripts_own()
 
     def finish(self, reports: list[Changes], observe: Observe | None) -> None:
         """Makes the changes of all items. Raises Unsupported if they depend on each other.

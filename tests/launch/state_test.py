@@ -91,7 +91,7 @@ def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
 @pytest.mark.parametrize(
     "kind",
     """loops caches helpers_caches indices activations files random_effects streams stateful_loaders
-    trainers credentials repeated_items dynamic_rope long_lists cycles""".split(),
+    trainers credentials repeated_items dynamic_rope long_lists cycles reordered_dicts""".split(),
 )
 def test_a_restart_restores(case, kind):
     plain(case, [SCRIPTS / "restart_checks.py", kind])

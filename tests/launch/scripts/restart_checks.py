@@ -189,6 +189,19 @@ def item(x):
     assert is_same and "`masks.size`" in text, text
 
 
+def reordered_dicts():
+    code = """
+order = dict(a=1, b=2, c=3)
+def item(x):
+    first = next(iter(order))
+    order[first] = order.pop(first)
+    (model(x) * order[first]).backward()"""
+    text, is_same = after_restarts(code + ITEMS, [2])
+    assert is_same and "teson:" not in text, text
+    text, _ = after_restarts(code + ITEMS, [], replicas=2)
+    assert "`order` changed on one worker only" in text, text
+
+
 def indices():
     code = """
 log, k, calls = torch.zeros(99), 0, 0

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import queue
 import sys
 import threading
 import traceback
@@ -204,9 +203,8 @@ class Census:
         kind = kind_of(value)
         if kind in (Array, Cursor) and memory_of(value) in self._weight_memory:
             kind = Holder if kind is Array else Attributes
-        # These hold ordinary state in a script that has no threads.
-        if issubclass(type(value), queue.Queue) or type(value) is threading.local:
-            kind = Attributes if parent.is_scripts_own() and not runs_in_threads() else Holder
+        if issubclass(type(value), threading.local) and parent.is_scripts_own():
+            kind = Attributes
         is_library = parent.parent and kind is Attributes and not is_user_object(value)
         if is_library:
             attributes = getattr(value, "__dict__", {}).values()

@@ -276,7 +276,7 @@ def _checksum(holder: Holder) -> int | None:
         return None
     text = ""
     try:
-        for entry in holder.recorded.values() or holder.value:
+        for entry in holder.recorded.values() if type(holder) is Table else holder.value:
             text += json.dumps(entry, default=describe)
             if len(text) > _SUMMED_BYTES_MAX:
                 return None

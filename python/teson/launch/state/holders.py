@@ -15,6 +15,7 @@ import itertools
 import operator
 import threading
 import types
+import weakref
 import zlib
 from collections.abc import Collection, Hashable, Iterator
 from typing import Any, Callable
@@ -28,7 +29,7 @@ from teson.launch.runtime.call_site import is_user_file
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from .registry import GENERATORS, load_state, state_of
-from .values import digest, stamp
+from .values import change_marker, digest, stamp
 from .variables import ATOMS, Variable, is_user_class, is_user_object
 
 Path = tuple[Hashable, ...]  # the keys that lead from the census's roots to a value
@@ -43,6 +44,9 @@ _COPIED_BYTES_MAX = 1 << 20
 _HASHED_BYTES_MAX = 64 << 20
 _MODULE_TABLES = {"_modules", "_parameters", "_buffers", "_forward_hooks", "_forward_pre_hooks"}
 _MODULE_INTERNALS = vars(Module()).keys() - _MODULE_TABLES
+_MODULE_HOOKS = ("_backward_hooks", "_backward_pre_hooks")
+_TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+_TENSORS = (torch.Tensor, torch.nn.Parameter, ShardedTensor)
 _CACHED_FUNCTION = type(functools.cache(len))
 
 
@@ -87,7 +91,7 @@ class Holder:
 
     def members(self) -> Entries:
         """Returns what the census enters next, as it was recorded."""
-        return {}
+        return backward_hook_tables(self.value)
 
     def size(self) -> int:
         """Returns the number of entries of a container, and 0 for anything else."""
@@ -140,6 +144,16 @@ class Holder:
         if self.has_attributes or self.key in _MODULE_TABLES:
             return f"{own}.{key}"
         return f"{own}[{key!r}]" if type(key) in ATOMS else f"{own}[...]"
+
+
+def backward_hook_tables(value: object) -> Entries:
+    """Returns those of a tensor or a module that are not empty."""
+    tables: Entries = {}
+    if issubclass(type(value), Module):
+        tables = {name: vars(value).get(name) for name in _MODULE_HOOKS}
+    elif type(value) in _TENSORS:
+        tables = {name: getattr(value, name) for name in _TENSOR_HOOKS}
+    return {name: table for name, table in tables.items() if table}
 
 
 def are_identical(left: Collection[object], right: Collection[object]) -> bool:
@@ -199,6 +213,12 @@ class Table(Holder):
     def differences(self) -> Entries:
         return different_entries(self.recorded, self.read())
 
+    def is_reordered(self) -> bool:
+        """Whether assigning the `differences` to the record gives another order of keys."""
+        positions = dict(zip(self.recorded, itertools.count()))
+        order = [positions.get(key, len(positions)) for key in self.read()]
+        return order != sorted(order)
+
     def members(self) -> Entries:
         if self.size() > MEMBERS_MAX:
             return dict(itertools.islice(self.recorded.items(), LONG))
@@ -215,8 +235,8 @@ class Table(Holder):
         if key == ORDER:
             present = self.read()
             for each in filter(present.__contains__, value):
-                self.assign(each, MISSING)
-                self.assign(each, present[each])
+                base.__delitem__(self.value, each)
+                base.__setitem__(self.value, each, present[each])
         elif value is MISSING:
             base.pop(self.value, key, None)
         else:
@@ -235,7 +255,7 @@ class Attributes(Table):
         self.is_namespace = type(value) is dict  # the globals of a module
         if self.is_namespace:
             self._variables = value
-        elif type(value) is threading.local:
+        elif issubclass(type(value), threading.local):
             self._variables = vars(value)  # those of this thread
         else:
             with contextlib.suppress(AttributeError, TypeError):
@@ -259,7 +279,8 @@ class Attributes(Table):
         return self._watched(super().differences())
 
     def members(self) -> Entries:
-        return self._watched(self.recorded) | _implied_by(self.value)
+        implied = _implied_by(self.value) | backward_hook_tables(self.value)
+        return self._watched(self.recorded) | implied
 
     def _watched(self, entries: Entries) -> Entries:
         """Leaves out the bookkeeping of Python, of torch.nn.Module and of Tesón."""
@@ -350,7 +371,7 @@ class Elements(Holder):
     def get(self, key: Any) -> Any:
         if key == WHOLE:
             return self._elements
-        return self._elements[key] if key < self.size() else MISSING
+        return self._elements[key] if type(key) is int and key < self.size() else MISSING
 
     def assign(self, key: Any, value: Any) -> None:
         if key != WHOLE:
@@ -459,7 +480,7 @@ _POSITIONS: dict[type, Callable[[Any], object]] = {
     torch.Tensor: _version_of,
     numpy.ndarray: lambda array: stamp(numpy.asarray(array)),
     numpy.random.SeedSequence: lambda seeds: seeds.n_children_spawned,
-    contextvars.ContextVar: lambda variable: stamp(variable.get(None)),
+    contextvars.ContextVar: lambda variable: change_marker(variable.get(None), held=[]),
     _CACHED_FUNCTION: lambda function: function.cache_info().misses,
 }
 
@@ -480,11 +501,13 @@ class Cursor(Holder):
         self._recorded_position = self._position()
 
     def has_changed(self, is_thorough: bool) -> bool:
+        if issubclass(type(self.value), numpy.ndarray) and not is_thorough:
+            return False  # Its position takes a reading of its elements.
         return self._position() != self._recorded_position
 
     def members(self) -> Entries:
-        is_array = issubclass(type(self.value), (torch.Tensor, numpy.ndarray))
-        return _with_attributes({}, self.value) if is_array else {}
+        may_have_attributes = issubclass(type(self.value), tuple(_POSITIONS))
+        return _with_attributes({}, self.value) if may_have_attributes else {}
 
 
 def is_declared(value: Any, declared: frozenset[str]) -> bool:
@@ -520,7 +543,7 @@ def kind_of(value: Any) -> type[Holder]:
         return Table
     if issubclass(cls, (list, tuple, set, collections.deque)):
         return Elements
-    if cls in (torch.Tensor, torch.nn.Parameter, ShardedTensor):
+    if cls in _TENSORS:
         is_dense = value.layout == torch.strided and not value.is_nested
         return Array if is_dense else Cursor
     if cls is numpy.ndarray:
@@ -531,6 +554,8 @@ def kind_of(value: Any) -> type[Holder]:
         return Locals
     if issubclass(cls, type):
         return Attributes if is_user_class(value) else Holder
+    if cls in weakref.ProxyTypes:  # They have `__next__`, and raise once their object is gone.
+        return Holder
     if hasattr(cls, "__next__") and (cls.__module__ == "builtins" or is_unwatched(value)):
         return Cursor
     if is_declared(value, compat.SEEN_BY_LENGTH):
@@ -539,7 +564,7 @@ def kind_of(value: Any) -> type[Holder]:
         return Holder
     if cls is _CACHED_FUNCTION:
         code = getattr(value.__wrapped__, "__code__", None)
-        return Cursor if code and is_user_file(code.co_filename) else Holder
+        return Cursor if code and is_user_file(code.co_filename) else Attributes
     if issubclass(cls, tuple(_POSITIONS)):
         return Cursor
     if issubclass(cls, types.ModuleType):

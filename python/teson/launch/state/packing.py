@@ -29,6 +29,7 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor
 from .census import Census
 from .holders import (
     MISSING,
+    ORDER,
     WHOLE,
     Array,
     Attributes,
@@ -101,7 +102,7 @@ class Packer:
             if is_longer and all(map(operator.is_, old, value)):
                 return "appended", None, self._pack(value[len(old) :], is_temporary=True)
 
-            packed = self._pack(value)
+            packed = self._pack(value, is_temporary=key == ORDER)
             # A kept object's own entries are saved and compared in any case.
             is_kept = len(holder.path()) == 1 and not holder.is_namespace
             if not is_kept and self._has_credential(value):

@@ -10,7 +10,9 @@ from typing import Any
 import numpy
 import torch
 
-from .holders import LONG
+from teson.launch import compat
+
+from .holders import LONG, backward_hook_tables, is_declared
 from .registry import StateRegistry
 from .values import digest, is_ordinary, memory_of, stamp
 from .variables import ATOMS, is_user_object
@@ -26,7 +28,7 @@ def stamp_of(value: Any, registry: StateRegistry) -> int:
     if type(value) in NUMERIC + ATOMS or is_ordinary(value):
         return 0 if is_clock(value) else stamp(value)
     parts = getattr(value, "__dict__", {}) if is_own_object(value) else value
-    if isinstance(value, torch.nn.Module):
+    if issubclass(type(value), torch.nn.Module):
         parts = [value]
     elif type(parts) in (dict, collections.OrderedDict):
         parts = list(parts.values())
@@ -35,7 +37,7 @@ def stamp_of(value: Any, registry: StateRegistry) -> int:
 
     numbers: list[object] = []
     for part in parts[:LONG]:
-        if isinstance(part, torch.nn.Module):
+        if issubclass(type(part), torch.nn.Module):
             numbers += filter(is_ordinary, itertools.islice(part.parameters(), LONG))
         elif type(part) in NUMERIC:
             numbers.append(part)
@@ -44,18 +46,22 @@ def stamp_of(value: Any, registry: StateRegistry) -> int:
     return digest([len(parts), *(stamp_of(each, registry) for each in unkept)])
 
 
-def count_backward_hooks(registry: StateRegistry) -> dict[str, int]:
-    """Returns their number for each kept tensor and module that has any, by its name.
+def backward_hooks(registry: StateRegistry) -> set[tuple[str, int]]:
+    """Returns the name of each kept tensor and module that has some, with a digest of their names.
 
-    The census sees forward hooks, but does not enter these."""
-    tables = {
-        name: (tensor._backward_hooks, tensor._post_accumulate_grad_hooks)
-        for tensor, name in registry.tensors().items()
-    }
+    The census enters only those that were there when the loop began."""
+    owners: list[tuple[str, object]] = [(name, each) for each, name in registry.tensors().items()]
     for root, model in registry.of_type(torch.nn.Module).items():
-        for name, module in model.named_modules(prefix=root):
-            tables[name] = module._backward_hooks, module._backward_pre_hooks
-    return {name: sum(map(len, filter(None, pair))) for name, pair in tables.items() if any(pair)}
+        owners += model.named_modules(prefix=root)
+
+    found = set()
+    harmless = compat.NOT_WATCHED | compat.SETS_ITSELF_UP
+    for name, owner in owners:
+        hooks = (hook for table in backward_hook_tables(owner).values() for hook in table.values())
+        own = [getattr(each, "__name__", "") for each in hooks if not is_declared(each, harmless)]
+        if own:
+            found.add((name, digest(own)))
+    return found
 
 
 def is_own_object(value: object) -> bool:

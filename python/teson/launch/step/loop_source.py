@@ -205,6 +205,9 @@ def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:
     uses = [use for child in children for use in uses_of(child)]
     if hasattr(node, "generators"):  # A comprehension's variables are its own.
         uses = [(name, stores) for name, stores in uses if (name, True) not in uses]
-    if isinstance(node, (ast.BoolOp, ast.IfExp)):  # A `:=` in it may leave the old value.
-        yield from ((name, False) for name, stores in uses if stores)
+    if isinstance(node, (ast.BoolOp, ast.IfExp)):
+        # Only the first operand is sure to run. A `:=` in another may leave the old value.
+        first = node.test if isinstance(node, ast.IfExp) else node.values[0]
+        doubtful = {name for name, stores in set(uses).difference(uses_of(first)) if stores}
+        yield from ((name, False) for name in doubtful)
     yield from uses

@@ -28,6 +28,7 @@ from teson.launch.state.census import Census, Place, listed, runs_in_threads
 from teson.launch.state.holders import (
     LONG,
     MISSING,
+    ORDER,
     WHOLE,
     Array,
     Change,
@@ -131,7 +132,7 @@ class SideEffects:
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
             self._final = self._latest
-        if effects or inherits:
+        if self._latest or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
 
     @contextlib.contextmanager
@@ -200,12 +201,17 @@ class SideEffects:
             (holder.path(), key, packed[holder, key], _scalar(holder.get(key)))
             for holder, key in self._latest
         ]
+        # The order of a dict is not sent. A single worker repeats it after the dict's entries.
+        tables = (each for each in changed if type(each) is Table and each.is_reordered())
+        orders: Values = {(each, ORDER): list(each.read()) for each in tables}
+        if self._is_alone:
+            self._latest |= orders
         _assign({place: _old(place) for place in self._latest})
         setups = [
             each for each in staying if objects.get(each) or self._is_setup(*each, values[each])
         ]
         if not self._is_alone:
-            unshared = [place for place in staying if place not in setups]
+            unshared = [place for place in staying if place not in setups] + list(orders)
             self._warn(unshared, "changed on one worker only, and cannot be shared with the others")
         self.census.accept(changed, bool(self._is_thorough))
         for holder, key in setups:

@@ -16,7 +16,7 @@ from teson.launch.state.found_state import Found, FoundState
 from teson.launch.state.holders import Change
 from teson.launch.state.offsets import load_offsets, save_offsets
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.stamps import count_backward_hooks
+from teson.launch.state.stamps import backward_hooks
 
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
@@ -136,7 +136,7 @@ class Surroundings:
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
             "offsets": save_offsets(self.census),
-            "hooks": count_backward_hooks(self._registry),
+            "hooks": sorted(backward_hooks(self._registry)),
             "constants": self.constants.save(),
             "effects": (self.findings.rules, self.findings.next_trials),
         }
@@ -152,8 +152,8 @@ class Surroundings:
         if "census" in saved:  # Earlier releases had none.
             failed += self._found.load(Found(**saved["census"]))
             failed += load_offsets(self.census, saved.get("offsets", []))
-            hooks = count_backward_hooks(self._registry)
-            different = hooks.items() ^ saved.get("hooks", hooks).items()
+            hooks = backward_hooks(self._registry)
+            different = hooks.symmetric_difference(saved.get("hooks", hooks))
             failed += (f"{name}'s backward hooks" for name, _ in sorted(different))
             applies = self._workers.applies_edits
             if edits := self.constants.settle(set(saved["constants"]), applies):

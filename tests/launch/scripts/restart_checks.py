@@ -60,6 +60,13 @@ def loops():
         [5],
     )
     assert is_same and "teson:" not in text, text
+    text, _ = after_restarts(
+        "data = torch.utils.data.Subset(rows, range(64))\n"
+        "for x in job.steps(DataLoader(data, 8)):\n"
+        " step(x); data.dataset = data.dataset + 1",
+        [5],
+    )
+    assert "`data.dataset` changed while its loader was being read" in text, text
     text, is_same = after_restarts(
         "for epoch in range(3):\n"
         " for n in job.steps(range(2)): step(torch.ones(2))\n"
@@ -380,6 +387,7 @@ def trainers():
         ("seeded workers", [7]),
         ("seeded workers persistent", [7, 12]),
         ("by_identity", [3, 7]),
+        ("curriculum", [7, 10]),
         ("resumes", [-7]),
     ):
         expected, found = (restarted([TRAINER, *kinds.split()], each) for each in ([], stops))

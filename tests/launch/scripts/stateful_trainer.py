@@ -39,6 +39,10 @@ class Callback(transformers.TrainerCallback):
         self.average = [model.weight.detach().clone()]
         self.pairs = [(self.average[0], model.weight)]
 
+    def on_epoch_end(self, *_, **__):
+        if "curriculum" in kinds:
+            collator.mlm_probability += 0.1
+
     def on_step_end(self, args, state, *_, **__):
         for slow, fast in self.pairs:
             slow.lerp_(fast.detach(), 0.1)

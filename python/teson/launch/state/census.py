@@ -63,6 +63,7 @@ class Census:
         # Paths avoid these variables where they can, since a restarted worker may lack them.
         self.temporaries: set[str] = set()
         self.holders: dict[int, Holder] = {}  # by the id of their object
+        self.time = 0  # It counts the updates.
         self.close()
 
     def close(self) -> None:
@@ -106,6 +107,7 @@ class Census:
     def accept(self, changed: list[Holder], is_thorough: bool = False) -> list[Place]:
         """Works like `update`, for holders that are known to have changed."""
         places: list[Place] = []
+        self.time += 1
         for holder in changed:
             keys = holder.differences()
             members = holder.members()
@@ -113,6 +115,7 @@ class Census:
             holder.record()
             keys |= different_entries(members, holder.members())
             holder.changes.update(dict.fromkeys(keys, Change.STATE))
+            holder.changed_at = self.time
             places += ((holder, key) for key in keys)
             self._wake(holder)
 

@@ -21,7 +21,7 @@ import torch
 from teson.launch import Refusal
 
 from .between_loops import BetweenLoops
-from .census import HOLDERS_MAX, Census
+from .census import HOLDERS_MAX, Census, Place
 from .holders import (
     MEMBERS_MAX,
     MISSING,
@@ -69,6 +69,7 @@ class FoundState:
         # The census is closed between outermost loops. These carry its findings to the next.
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
         self._between_loops = BetweenLoops(census, registry)
+        self._rebuilt: dict[str, list[Place]] = {}  # before the latest entry of each inner loop
         self._checksums: dict[Holder, int | None] = {}  # of long containers, as the loop began
 
     def enter_outermost_loop(self) -> None:
@@ -80,11 +81,16 @@ class FoundState:
             with contextlib.suppress(KeyError):
                 self._census.find(path).changes |= changes
 
-    def enter_inner_loop(self) -> None:
+    def enter_inner_loop(self, loop: str) -> None:
         """Marks the variables that were assigned since the top of the enclosing loop as rebuilt.
 
         A restarted worker repeats that code. A changed number is still saved, since it may build on
-        the iterations that the worker skips."""
+        the iterations that the worker skips. So is what only an earlier iteration has assigned."""
+        for holder, key in self._rebuilt.pop(loop, ()):
+            is_temporary = holder.is_namespace and key in self._census.temporaries
+            if holder.changes.get(key) == Change.REBUILT and not is_temporary:
+                holder.changes[key] = Change.STATE
+
         known = set(self._census.find(()).children.values())
         places = self._census.update(is_thorough=False)
         variables = self._census.variables()
@@ -93,10 +99,13 @@ class FoundState:
             is_number = type(holder.get(key)) in NUMERIC and key in holder.changes
             if holder.has_attributes and not is_number:
                 holder.changes[key] = Change.REBUILT
+                if holder in known or not holder.is_namespace:  # A call's frame is new each time.
+                    self._rebuilt.setdefault(loop, []).append((holder, key))
 
     def leave_outermost_loop(self) -> None:
         """Carries this loop's changes over to later checkpoints, since a restart will skip it."""
         self._checksums.clear()
+        self._rebuilt.clear()
         self._earlier_changes = collections.defaultdict(dict)
         for _, path, key, _ in self.save().values:
             if key == WHOLE:

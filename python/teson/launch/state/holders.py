@@ -72,6 +72,7 @@ class Holder:
         self.is_dormant = is_dormant  # Only thorough comparisons look at it.
         self.recorded: Entries = {}
         self.changes: dict[Hashable, Change] = {}  # since the census has found it
+        self.changed_at = 0  # the census's `time` of the latest one
         # Of the holders that refer to it, the first is its parent.
         self.parent: Holder | None = None
         self.key: Hashable = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import itertools
 import time
+import types
 from typing import Any
 
 import numpy
@@ -32,6 +33,8 @@ def stamp_of(value: Any, registry: StateRegistry) -> int:
         parts = [value]
     elif type(parts) in (dict, collections.OrderedDict):
         parts = list(parts.values())
+    if type(value) in (types.FunctionType, types.BuiltinFunctionType):
+        return digest(value.__qualname__)
     if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
         return digest(type(value).__name__)
 

@@ -28,6 +28,7 @@ class LoopScope:
         self.place = place
         self.frame = frame
         self.source = source or LoopSource()
+        self.began_at = 0  # by the time of the census
         self.has_inner_loops = False
         self._originals = OriginalTensors()
         self._originals.note({name: each.value for name, each in self._results().items()})

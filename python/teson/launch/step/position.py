@@ -153,6 +153,8 @@ class LoopPosition:
             first = goal.index
             entry = goal.entry
             found_at_entry = goal.sources
+            if depth + 1 == len(self.target):
+                self._surroundings.load_batch_makers()
             if found_at_entry:
                 sources.restore(scope.variables(), found_at_entry)
             _, saved_generators = entry

@@ -90,11 +90,6 @@ class ScriptState:
         self.join()
         return self._saved and self._saved.load(self._saved.skeleton["kept"].get(name))
 
-    def load_early(self, part: object) -> None:
-        """Restores what the script has changed in an object that is needed on the way."""
-        if self._found:
-            self.surroundings.load_within(self._found, part)
-
     def retire(self, name: str, as_name: str) -> None:
         """Calls StateRegistry.retire, and loads the module if this worker skipped its training."""
         self._registry.retire(name, as_name)
@@ -169,7 +164,8 @@ class ScriptState:
         assert self._saved is not None and self.position.target is not None
         state = self._saved.skeleton
         if digest(value) != state["value"]:
-            raise took_another_path(f"the loop at {scope.place} yields other data")
+            cause = self.surroundings.explain_other_data()
+            raise took_another_path(f"the loop at {scope.place} yields other data{cause}")
         sources = self.surroundings.sources
         found = self._found
         self._found = None

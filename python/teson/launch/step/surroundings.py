@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from teson.launch.state.offsets import load_offsets, save_offsets
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
 
+from .batch_makers import find_batch_makers
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects
@@ -34,6 +35,7 @@ class Surroundings:
         self._registry = registry
         self._scopes: list[LoopScope] = []  # of the running loops that have variables
         self._next_look = 0.0
+        self._goal: StateDict = {}  # the result of `save` that this worker is on its way to
         self.sources = DataSources(registry, progress)
         self.census = Census(self._roots, registry)
         self.constants = Constants(self.census)
@@ -59,7 +61,8 @@ class Surroundings:
             self.constants.note()
         else:
             self._scopes[-2].has_inner_loops = True
-            self._found.enter_inner_loop()
+            self._found.enter_inner_loop(scope.place)
+        scope.began_at = self.census.time
         self._workers.enter_loop(each.value for each in self.census.holders.values())
         try:
             yield iterable
@@ -136,6 +139,7 @@ class Surroundings:
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
             "offsets": save_offsets(self.census),
+            "batch_makers": find_batch_makers(self.census, self._scopes[-1].began_at)._asdict(),
             "hooks": sorted(backward_hooks(self._registry)),
             "constants": self.constants.save(),
             "effects": (self.findings.rules, self.findings.next_trials),
@@ -143,11 +147,13 @@ class Surroundings:
 
     def seek(self, saved: StateDict) -> None:
         """Names the result of `save` that this worker is on its way to."""
+        self._goal = saved
         self.sources.seek(saved["sources"])
         self.findings.rules, _ = saved.get("effects", ({}, {}))
 
     def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores what the census had found. Names what differs, and the sources that `failed`."""
+        self._goal = {}
         _, self.findings.next_trials = saved.get("effects", ({}, {}))
         if "census" in saved:  # Earlier releases had none.
             failed += self._found.load(Found(**saved["census"]))
@@ -171,8 +177,24 @@ class Surroundings:
                 f"{self._registry.advice()}"
             )
 
-    def load_within(self, saved: StateDict, part: object) -> None:
+    def load_within(self, part: object) -> None:
         """Restores only what one object holds, ahead of `load`."""
-        if "census" in saved:
-            self._found.load(Found(**saved["census"]), within=part)
+        if "census" in self._goal:
+            self._found.load(Found(**self._goal["census"]), within=part)
             self.release()
+
+    def load_batch_makers(self) -> None:
+        """Restores data sets and collators, before the saved loop reads from them."""
+        for path in self._goal.get("batch_makers", {}).get("settled", ()):
+            with suppress(KeyError):
+                self.load_within(self.census.find(path).value)
+
+    def explain_other_data(self) -> str:
+        """Returns the end of the message for a restart whose loop yields another batch."""
+        changing = self._goal.get("batch_makers", {}).get("changing")
+        if not changing:
+            return ""
+        return (
+            f", perhaps since {listed(sorted(changing))} changed while its loader was being read. "
+            "Make such a change between epochs, or apply it to the batch"
+        )

@@ -132,12 +132,17 @@ class TrainerRun(UncomparedState):
         """Returns the loader to use for an epoch.
 
         A restarted worker gets the data sources and random state with which that epoch began."""
-        sources = current.runner().script.surroundings.sources
+        surroundings = current.runner().script.surroundings
+        sources = surroundings.sources
         loader = seed_batches(loader, epoch, is_joining=bool(self.saved))
         self._dataset = seeded_dataset(loader)
         if self.saved:
             if self._dataset is not None:  # A callback may have chosen other samples.
-                current.runner().script.load_early(self._dataset._teson_parts()[0])
+                surroundings.load_within(self._dataset._teson_parts()[0])
+                # A collator that changes itself is reread, and persistent workers keep their copy.
+                is_reread = self.saved.get("data_has_state")
+                if not (is_reread or self._trainer.args.dataloader_persistent_workers):
+                    surroundings.load_within(self._trainer.data_collator)
             if self._dataset is not None and self.saved.get("data_has_state"):
                 self._dataset.has_state.fill_(1)
                 loader = RereadLoader(loader, None)

@@ -1,0 +1,48 @@
+"""What a script changes in its data sets and collators, as a curriculum does.
+
+A restarted worker reads its batches before it loads the saved state. So it loads these objects
+early, provided that they were saved as the interrupted loop found them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from teson.launch.data.loaders import journals
+from teson.launch.state.census import Census
+from teson.launch.state.holders import Path, RandomGenerator
+from teson.launch.state.values import leaves_of
+
+
+class BatchMakers(NamedTuple):
+    """The changed data sets and collators at a checkpoint."""
+
+    settled: list[Path]  # those that have not changed within the running loop
+    changing: list[str]  # the names of the changed variables in the others
+
+
+def find_batch_makers(census: Census, loop_began: int) -> BatchMakers:
+    """`loop_began` is the census's time when the script entered its innermost loop."""
+    found = BatchMakers(settled=[], changing=[])
+    for part in _data_sets_and_collators():
+        # The loader's journal restores random number generators.
+        inside = (each for each in census.inside(part) if type(each) is not RandomGenerator)
+        changed = [each for each in inside if each.changes]
+        if any(each.changed_at > loop_began for each in changed):
+            found.changing.extend(each.name(key) for each in changed for key in each.changes)
+        elif changed and not leaves_of(path := census.holders[id(part)].path()):
+            found.settled.append(path)
+    return found
+
+
+def _data_sets_and_collators() -> Iterator[object]:
+    for journal in list(journals.values()):
+        loader = journal.loader()
+        if loader is None or loader.persistent_workers:  # Those keep their first copies.
+            continue
+        parts = loader.dataset, loader.collate_fn
+        if hasattr(type(loader.dataset), "_teson_parts"):  # It is a Trainer's.
+            dataset, collator = loader.dataset._teson_parts()
+            parts = dataset, getattr(collator, "data_collator", collator)
+        yield from parts

@@ -130,6 +130,21 @@ def test_a_trainer_that_inductor_compiles_has_one_hash(case):
     assert sha_of(run) == sha_of(one), run.text()
 
 
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    ("shapes", "options"), [("static", []), ("dynamic", TWO)], ids=["static", "dynamic"]
+)
+def test_equal_segments_are_compiled_once(case, shapes, options):
+    def weights(text):
+        return json.loads(re.search("weights: (.*)", text)[1])
+
+    script = SCRIPTS / "equal_layers.py"
+    text = launch(case, "run", [script, shapes], options=options).text()
+    assert weights(text) == pytest.approx(weights(plain(case, [script, "eager"])), abs=1e-6)
+    # The first layer's input needs no gradient, and the fifth has another scale.
+    assert "graphs: 3" in text, text
+
+
 def test_a_replacement_follows_while_the_others_train(case):
     """It takes three steps to reach its place, and the survivor does not wait for that."""
     script = case.folder / "late.py"

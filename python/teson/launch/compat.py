@@ -221,7 +221,13 @@ DYNAMO = Dependency(
         "optimize_ddp",
         "torch._dynamo.backends.distributed:DDPOptimizer": "add_param_args compile_fn",
         "torch._dynamo.guards:GuardBuilder": "TENSOR_MATCH= TENSOR_MATCH(value)",
-        "torch._dynamo.output_graph:OutputGraph": "call_user_compiler= self.compiler_fn",
+        "torch._dynamo.output_graph:OutputGraph": "call_user_compiler= self.compiler_fn "
+        "remove_tensorify_specialized_graphargs=",
+        "torch._dynamo.symbolic_convert:TensorifyState": "specialize",
+        "torch._guards:TracingContext": "self.fw_metadata",
+        "torch._subclasses": "FakeTensor",
+        "torch.fx.experimental.sym_node:SymNode": "self._expr",
+        "torch:UntypedStorage": "_cdata",
         "torch._dynamo.variables.builder:VariableBuilder": "__call__= self.tx",
     },
 )

@@ -19,6 +19,8 @@ from teson.launch.runtime.process import is_deterministic
 from teson.launch.tensor.sharded_compile import call_gathered
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
+from .equal_segments import ReusingBackend, may_reuse
+
 SEGMENT_ELEMENTS_MIN = 6 << 20  # about DDP's bucket of 25 MiB
 _SEGMENTS_MAX = 64
 # In a graph's code: regions that neither segments nor saved-tensor hooks can cross, and the ways
@@ -37,13 +39,16 @@ def adapt(is_sharded: bool) -> None:
         backend = output.compiler_fn
         if not output.export:
             inner = functools.partial(_compile_gathering, backend) if is_sharded else backend
-            output.compiler_fn = functools.partial(_compile_in_segments, inner)
+            inner_of_segments = ReusingBackend(inner) if may_reuse(backend) else inner
+            output.compiler_fn = functools.partial(_compile_in_segments, inner, inner_of_segments)
             output.compiler_fn.__name__ = getattr(backend, "__name__", "")  # for error messages
         try:
             return original(output, *arguments)
         finally:
             output.compiler_fn = backend
 
+    path = "torch._dynamo.output_graph:OutputGraph.remove_tensorify_specialized_graphargs"
+    DYNAMO.wrap(path)(_specialize_floats)
     if is_sharded:
         _never_trace(ShardedTensor)
         DYNAMO.wrap("torch._dynamo.variables.builder:VariableBuilder.__call__")(_trace)
@@ -101,25 +106,51 @@ def _has(graph: Any, pattern: re.Pattern[str]) -> bool:
     return any(pattern.search(each.code) for each in graphs)
 
 
-def _elements(nodes: Any) -> int:
+def _sizes(nodes: Any) -> list[int]:
+    """Returns the number of elements of each parameter among the nodes."""
     values = (each.meta.get("example_value") for each in nodes if each.op == "placeholder")
     counts = (each.numel() for each in values if isinstance(each, torch.nn.Parameter))
-    return sum(each for each in counts if isinstance(each, int))
+    return [each for each in counts if isinstance(each, int)]
 
 
-def _compile_in_segments(backend: Any, graph: Any, examples: Any, **options: Any) -> Any:
+def _segment_elements(graph: torch.fx.Graph) -> int | None:
+    """Returns the size of a graph's segments, or None if it stays whole."""
+    total = sum(_sizes(graph.nodes))
+    keeps_old_bits = current.has_runner() and not current.runner().script.first_workers
+    if total <= SEGMENT_ELEMENTS_MIN or keeps_old_bits or not torch._dynamo.config.optimize_ddp:
+        return None
+    return max(SEGMENT_ELEMENTS_MIN, total // _SEGMENTS_MAX)
+
+
+def _specialize_floats(original: Any, output: Any) -> None:
+    """Makes the symbolic floats of a graph with several segments constants.
+
+    AOTAutograd asks for the same, but only after Dynamo has traced the graph twice in vain."""
+    from torch._dynamo.symbolic_convert import TensorifyState
+
+    nodes = output.graph.nodes
+    size = _segment_elements(output.graph)
+    # The largest parameter may come first, and then makes no segment of its own.
+    has_several = size and sum(sorted(_sizes(nodes))[:-1]) >= size and not output.export
+    if has_several and not any(_REGIONS.search(str(each.target)) for each in nodes):
+        for value in (each.meta.get("example_value") for each in nodes):
+            if isinstance(value, torch.SymFloat):
+                TensorifyState.specialize(str(value.node._expr))
+    original(output)
+
+
+def _compile_in_segments(
+    backend: Any, segment_backend: Any, graph: Any, examples: Any, **options: Any
+) -> Any:
     from torch._dynamo.backends.distributed import DDPOptimizer
 
-    total = _elements(graph.graph.nodes)
-    keeps_old_bits = current.has_runner() and not current.runner().script.first_workers
-    may_split = torch._dynamo.config.optimize_ddp and not keeps_old_bits
-    if total <= SEGMENT_ELEMENTS_MIN or not may_split or _has(graph, _REGIONS):
+    size = _segment_elements(graph.graph)
+    if size is None or _has(graph, _REGIONS):
         return backend(graph, examples, **options)
 
     class Splitter(DDPOptimizer):
         def add_param_args(self, bucket: Any, node: Any) -> None:  # Frozen ones count too.
-            bucket.size += _elements(node.all_input_nodes)
+            bucket.size += sum(_sizes(node.all_input_nodes))
 
     DYNAMO.check()
-    size = max(SEGMENT_ELEMENTS_MIN, total // _SEGMENTS_MAX)
-    return Splitter(size, backend, size).compile_fn(graph, examples, **options)
+    return Splitter(size, segment_backend, size).compile_fn(graph, examples, **options)

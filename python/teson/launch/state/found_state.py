@@ -122,7 +122,7 @@ class FoundState:
         packed = {}
         with_objects = set()  # the holders of a changed entry that is not data
         private = set()  # the scopes of credentials
-        advanced = []  # the names of iterators and caches, which a flag does not stand for
+        advanced = []  # the names of iterators and native objects, which a flag does not stand for
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
             if holder.changes[key] == Change.REBUILT:

@@ -47,7 +47,6 @@ _MODULE_INTERNALS = vars(Module()).keys() - _MODULE_TABLES
 _MODULE_HOOKS = ("_backward_hooks", "_backward_pre_hooks")
 _TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
 _TENSORS = (torch.Tensor, torch.nn.Parameter, ShardedTensor)
-_CACHED_FUNCTION = type(functools.cache(len))
 
 
 class Change(enum.Enum):
@@ -482,7 +481,6 @@ _POSITIONS: dict[type, Callable[[Any], object]] = {
     numpy.ndarray: lambda array: stamp(numpy.asarray(array)),
     numpy.random.SeedSequence: lambda seeds: seeds.n_children_spawned,
     contextvars.ContextVar: lambda variable: change_marker(variable.get(None), held=[]),
-    _CACHED_FUNCTION: lambda function: function.cache_info().misses,
 }
 
 
@@ -563,9 +561,6 @@ def kind_of(value: Any) -> type[Holder]:
         return Cursor
     if is_unwatched(value) or is_declared(value, compat.NOT_ENTERED):
         return Holder
-    if cls is _CACHED_FUNCTION:
-        code = getattr(value.__wrapped__, "__code__", None)
-        return Cursor if code and is_user_file(code.co_filename) else Attributes
     if issubclass(cls, tuple(_POSITIONS)):
         return Cursor
     if issubclass(cls, types.ModuleType):

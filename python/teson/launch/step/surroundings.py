@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from teson.launch import NamedObjects, StateDict
+from teson.launch.data.batch_makers import find_batch_makers
 from teson.launch.data.sources import DataSources, Progress
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
@@ -18,7 +19,6 @@ from teson.launch.state.offsets import load_offsets, save_offsets
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
 
-from .batch_makers import find_batch_makers
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects

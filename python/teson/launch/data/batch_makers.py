@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from teson.launch.data.loaders import journals
 from teson.launch.state.census import Census
 from teson.launch.state.holders import Path, RandomGenerator
 from teson.launch.state.values import leaves_of
+
+from .loaders import journals
 
 
 class BatchMakers(NamedTuple):

@@ -6,8 +6,8 @@ early, provided that they were saved as the interrupted loop found them.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
-from typing import NamedTuple
 
 from teson.launch.state.census import Census
 from teson.launch.state.holders import Path, RandomGenerator
@@ -16,7 +16,8 @@ from teson.launch.state.values import leaves_of
 from .loaders import journals
 
 
-class BatchMakers(NamedTuple):
+@dataclasses.dataclass
+class BatchMakers:
     """The changed data sets and collators at a checkpoint."""
 
     settled: list[Path]  # those that have not changed within the running loop

@@ -139,7 +139,7 @@ class Surroundings:
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
             "offsets": save_offsets(self.census),
-            "batch_makers": find_batch_makers(self.census, self._scopes[-1].began_at)._asdict(),
+            "batch_makers": vars(find_batch_makers(self.census, self._scopes[-1].began_at)),
             "hooks": sorted(backward_hooks(self._registry)),
             "constants": self.constants.save(),
             "effects": (self.findings.rules, self.findings.next_trials),

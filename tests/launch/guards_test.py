@@ -16,6 +16,8 @@ def scaled(x):
     return factor * x
 def shrink(module):
     module.weight.data *= 0.5
+def decay(optimizer):
+    optimizer.param_groups[0]["lr"] /= 2
 def note(*words):
     with open("ledger", "a") as file:
         print(*words, file=file)
@@ -23,7 +25,7 @@ def note(*words):
 SCRIPT = string.Template("""
 import os, torch, teson
 import torch.distributed as $dist
-from helpers import double, note, scaled, shrink
+from helpers import decay, double, note, scaled, shrink
 
 def $is_main():
     if not $dist.is_initialized():
@@ -93,11 +95,52 @@ def test_renaming_variables_changes_no_outcome(case, naming):
     assert ledger.read_text() == expected and "is back" in text, text
 
 
-def test_a_change_that_the_others_miss_in_a_loop_is_named(case):
-    line = write_script(case, USUAL, in_loop="shrink").splitlines().index("    if is_main():") + 1
-    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=1).text()
+@pytest.mark.parametrize("change", ["weights", "rate"])
+def test_a_change_that_the_others_miss_in_a_loop_is_named_and_then_repeated(case, change):
+    helper, name = {
+        "weights": ("shrink", "model.weight"),
+        "rate": ("decay(optimizer), id", "group['lr']"),  # The script has that name for it.
+    }[change]
+    guard = "    if is_main()"
+    script = write_script(case, USUAL, in_loop=helper)
+    line = script.splitlines().index(f"{guard}:") + 1
+    (case.folder / "a.py").write_text(script.replace(guard, f"{guard} and row == 3"))
+    ledger = case.folder / "ledger"
+    plain(case, ["a.py"])
+    weights = ledger.read_text().splitlines()[-1]
+    ledger.unlink()
+
+    # Different tensors cause a rollback. Any other difference ends the run.
+    status = int(change == "rate")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=status).text()
     assert f"the guard at a.py:{line} is in a loop" in text, text
-    assert "but it changes `model.weight`" in text, text
+    assert f"but it changes `{name}`" in text, text
+    if status:
+        launch(case, "run", ["a.py"], replicas=2, sets=WAITING)
+    assert ledger.read_text().splitlines()[-1] == weights
+
+
+def test_a_block_that_first_acts_at_its_third_visit_is_repeated(case):
+    (case.folder / "helpers.py").write_text(HELPERS)
+    (case.folder / "a.py").write_text("""
+import os, torch, teson
+from helpers import double, scaled
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+for epoch in range(3):
+    if int(os.environ.get("RANK", 0)) == 0 and epoch == 2:
+        double()
+    if int(os.environ.get("RANK", 0)) == 0:
+        line = {}
+        if epoch == 2:
+            line["last"] = True
+        os.system(f"echo {len(line)} >>ledger")
+    for _ in job.steps(range(1)):
+        job.accumulate(lambda x: scaled(weight * x).backward(), [1, 10])
+print("RESULT", weight.grad.item())
+""")
+    assert "RESULT 44.0" in launch(case, "run", ["a.py"], replicas=2, sets=WAITING).text()
+    assert (case.folder / "ledger").read_text().split() == ["0", "0", "1"]
 
 
 def test_a_new_leader_has_the_tracker_that_a_helper_has_opened(case):

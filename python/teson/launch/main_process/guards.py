@@ -28,6 +28,8 @@ from .blocks import GuardedBlock, Kind, find_block
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
 
+    from .watching import BlockWatch
+
 # As in `get_rank() == 0` and `in (-1, 0)`.
 _WITH_ZERO = re.compile(r"(?i)rank\S*[])] ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
 _VARIABLE_WITH_ZERO = re.compile(r"([\w.]+) ?[=!]= ?0\b")
@@ -38,9 +40,14 @@ _NOT_REPEATED = (
     "is in a loop, where the other workers skip it, but {}; if training depends on that, "
     "move the change out of the guard"
 )
+_REPEATED_LATER = (
+    "is in a loop, where the other workers skip it, but {}, on which all must agree. They will "
+    "run it too after a rollback. If the run fails instead, start it again"
+)
 _answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
 _between_barriers: list[ExitStack] = []
-_warned: set[str] = set()
+_warned: set[tuple[str, str]] = set()
+_was_noted = functools.cache(os.path.exists)  # A loop must not ask the file system in every step.
 
 
 class _Lazy(int, ProcessRole):
@@ -174,8 +181,8 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
 
 def _explain(frame: FrameType, reason: str, place: str, text: str = _TRUE_EVERYWHERE) -> None:
     """Tells the user once about a guard of their own."""
-    if is_user_file(frame.f_code.co_filename) and place not in _warned:
-        _warned.add(place)
+    if is_user_file(frame.f_code.co_filename) and (place, text) not in _warned:
+        _warned.add((place, text))
         print(f"teson: the guard at {place} {text.format(reason)}")
 
 
@@ -195,14 +202,15 @@ def _enter(
     # The main process leaves this note if it sees the block do what all workers need.
     place = location(frame)
     note = notes.path_of((place, block.calls, others_wait), per_session=False)
-    is_repeated = bool(block.reason) or (others_wait and note.exists())
+    is_noted = note.exists() if others_wait else _was_noted(note)
+    is_repeated = bool(block.reason) or is_noted
     if not has_joined and (wandb := sys.modules.get("wandb")):  # Any worker may write to it later.
         is_repeated |= any(frame.f_globals.get(c.split(".")[0]) is wandb for c in block.calls)
 
-    def on_change(reason: str) -> None:
-        if not others_wait:
+    def on_change(reason: str, is_kept: bool = False) -> None:
+        if not (others_wait or is_kept):
             return _explain(frame, reason, place, _NOT_REPEATED)
-        _explain(frame, reason, place)
+        _explain(frame, reason, place, _TRUE_EVERYWHERE if others_wait else _REPEATED_LATER)
         note.parent.mkdir(exist_ok=True)
         note.touch()
 
@@ -210,23 +218,27 @@ def _enter(
         on_change("it trains")
         stack.close()
 
+    watch = None
     if is_repeated:
         existed = functools.cache(lambda path: not is_main and os.path.exists(path))
         stack.enter_context(sparing(existed, is_guarded=True))
     elif runner and is_main:
-        from .watching import watching
+        from .watching import BlockWatch
 
-        # In a loop, the observation only serves a warning that a single worker does not need.
+        # In a loop, a single worker has no use for the observation.
         is_watched = others_wait or (runner.workers.count > 1 and block.kind == Kind.WRITES)
-        stack.enter_context(watching(runner, frame, note, on_change if is_watched else None))
+        watch = BlockWatch(runner, frame, note, on_change if is_watched else None)
+        stack.enter_context(watch)
     if runner and others_wait:
         runner.share_guarded_block = share
     stack.enter_context(answering(is_main or is_repeated))
-    _close_after(frame, block, stack)
+    _close_after(frame, block, stack, watch)
     return is_main or is_repeated
 
 
-def _close_after(frame: FrameType, block: GuardedBlock, stack: ExitStack) -> None:
+def _close_after(
+    frame: FrameType, block: GuardedBlock, stack: ExitStack, watch: BlockWatch | None
+) -> None:
     """Traces the frame, and closes `stack` when it leaves the block's lines."""
     outer = (sys.gettrace(), frame.f_trace)
     raised = None
@@ -239,8 +251,11 @@ def _close_after(frame: FrameType, block: GuardedBlock, stack: ExitStack) -> Non
             sys.settrace(outer[0])
             frame.f_trace = outer[1]
             stack.__exit__(type(raised) if raised else None, raised, None)
-        elif block.catches:
-            raised = None
+        else:
+            if block.catches:
+                raised = None
+            if watch:
+                watch.on_line()
 
     frame.f_trace = follow
     sys.settrace(lambda *_: None)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import pathlib
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from types import FrameType
 from typing import Callable
 
@@ -12,43 +11,86 @@ from teson.launch import compat
 from teson.launch.runtime import process, randomness
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.holders import Array, Cursor, Holder, Locals, is_declared
+from teson.launch.state.values import Digests
 from teson.launch.step.rounds import is_power_of_two
 from teson.launch.step.runner import StepRunner
 
-
-@contextmanager
-def watching(
-    runner: StepRunner,
-    frame: FrameType,
-    note: pathlib.Path,
-    on_change: Callable[[str], None] | None,
-) -> Iterator[None]:
-    """Calls `on_change` if the block of `frame` changes an object, which may make its `note`.
-
-    Without a note, the other workers skip the block, and so its random numbers are given back."""
-    visits = runner.script.surroundings.findings.rounds
-    visits[note.name] += 1
-    random_state = randomness.get_state()
-    trackers = process.worker().leader_listeners
-    tracker_count = len(trackers)
-    with closing(Census(lambda: script_roots(runner.registry))) as census:
-        if on_change and is_power_of_two(visits[note.name]):
-            census.update()
-        yield
-        changed = (each for each in census.changed(is_thorough=True) if _matters(each, frame))
-        names = [holder.name(key) for holder in changed for key in holder.differences()]
-    if trackers[tracker_count:] and not runner.script.has_joined:  # Any worker may lead later.
-        names.append("wandb.run")
-    if names and on_change:
-        on_change(f"it changes {listed(names)}")
-    if not (on_change and note.exists()):
-        randomness.set_state(random_state)
+# It gets what the block has changed, and whether the workers' kept state now differs.
+OnChange = Callable[[str, bool], None]
 
 
-def _matters(holder: Holder, frame: FrameType) -> bool:
-    """Whether the other workers need this change. blocks.py knows which of the frame's variables
-    are read later, and saving a model updates its config."""
-    if holder.value is frame.f_globals or type(holder) in (Locals, Cursor):
-        return False
-    is_weight = type(holder) is Array or holder.key in ("_modules", "_parameters", "_buffers")
-    return is_weight or not is_declared(holder.owner().value, compat.SETS_ITSELF_UP)
+class BlockWatch:
+    """A context around one visit of the block of `frame`.
+
+    It calls `on_change` if the block changes an object, which may make the block's `note`. Without
+    a note, the other workers skip the block, and so its random numbers are given back.
+
+    A census is costly, so it begins only at a line that 1, 2, 4 and so on visits have reached. The
+    body of `if rank == 0 and step == 100` is thus observed, although its guard is nothing new."""
+
+    def __init__(
+        self, runner: StepRunner, frame: FrameType, note: pathlib.Path, on_change: OnChange | None
+    ) -> None:
+        self._runner = runner
+        self._frame = frame
+        self._note = note
+        self._on_change = on_change
+        self._census = Census(lambda: script_roots(runner.registry))
+        self._lines: set[int] = set()  # that this visit has reached
+        self._first_variables = self._variables() if on_change else set()
+        self._kept_before: Digests = {}
+        self._random_state = randomness.get_state()
+        self._tracker_count = len(process.worker().leader_listeners)
+
+    def __enter__(self) -> BlockWatch:
+        self.on_line()
+        return self
+
+    def on_line(self) -> None:
+        """The frame is about to run a line of the block."""
+        line = self._frame.f_lineno
+        if not self._on_change or line in self._lines:
+            return
+        self._lines.add(line)
+        visits = self._runner.script.surroundings.findings.rounds
+        key = f"{self._note.name}:{line}"
+        visits[key] += 1
+        if is_power_of_two(visits[key]) and not self._census.holders:
+            self._kept_before = self._kept_state()
+            assigned = self._variables() - self._first_variables
+            self._census.temporaries = {name for name, _ in assigned}
+            self._census.update()
+
+    def __exit__(self, error: object, *_: object) -> None:
+        with closing(self._census):
+            if error:
+                return
+            changed = filter(self._matters, self._census.changed(is_thorough=True))
+            names = [holder.name(key) for holder in changed for key in holder.differences()]
+        has_new_tracker = len(process.worker().leader_listeners) > self._tracker_count
+        if has_new_tracker and not self._runner.script.has_joined:  # Any worker may lead later.
+            names.append("wandb.run")
+        if names and self._on_change:
+            self._on_change(f"it changes {listed(names)}", self._kept_state() != self._kept_before)
+        if not (self._on_change and self._note.exists()):
+            randomness.set_state(self._random_state)
+
+    def _variables(self) -> set[tuple[str, int]]:
+        return {(name, id(value)) for name, value in self._frame.f_locals.items()}
+
+    def _kept_state(self) -> Digests:
+        """Returns what the workers compare in a loop. A sharded worker cannot take that alone."""
+        if self._runner.sharding or len(self._runner.script.position.frames) == 1:
+            return {}
+        return self._runner.registry.fingerprint()
+
+    def _matters(self, holder: Holder) -> bool:
+        """Whether the other workers need this change. blocks.py knows which of the frame's
+        variables are read later, and saving a model updates its config."""
+        if holder.value is self._frame.f_globals or type(holder) in (Locals, Cursor):
+            return False
+        variables = (key for parent, key in holder.lineage() if parent.is_namespace)
+        if self._census.temporaries.intersection(variables):  # The block has made this object.
+            return False
+        is_weight = type(holder) is Array or holder.key in ("_modules", "_parameters", "_buffers")
+        return is_weight or not is_declared(holder.owner().value, compat.SETS_ITSELF_UP)

@@ -127,20 +127,21 @@ import os, torch, teson
 from helpers import double, scaled
 job, weight = teson.join(), torch.ones((), requires_grad=True)
 job.keep(weight=weight)
+rows = [1, 10]
 for epoch in range(3):
     if int(os.environ.get("RANK", 0)) == 0 and epoch == 2:
         double()
     if int(os.environ.get("RANK", 0)) == 0:
-        line = {}
+        rows.reverse()
         if epoch == 2:
-            line["last"] = True
-        os.system(f"echo {len(line)} >>ledger")
+            os.system("echo once >>ledger")
+        rows.reverse()
     for _ in job.steps(range(1)):
-        job.accumulate(lambda x: scaled(weight * x).backward(), [1, 10])
+        job.accumulate(lambda x: scaled(weight * x).backward(), rows)
 print("RESULT", weight.grad.item())
 """)
     assert "RESULT 44.0" in launch(case, "run", ["a.py"], replicas=2, sets=WAITING).text()
-    assert (case.folder / "ledger").read_text().split() == ["0", "0", "1"]
+    assert (case.folder / "ledger").read_text().split() == ["once"]
 
 
 def test_a_new_leader_has_the_tracker_that_a_helper_has_opened(case):

@@ -62,6 +62,7 @@ class GuardedBlock(NamedTuple):
     catches: bool = False  # It has a `try`.
     folders: tuple[str, ...] = ()  # its calls that make one
     calls: tuple[str, ...] = ()  # also those in its callees
+    tests: frozenset[int] = frozenset()  # the lines of its `if` conditions
 
 
 def find_block(frame: FrameType) -> tuple[FrameType, GuardedBlock]:
@@ -155,7 +156,9 @@ def _analyse(statement: ast.AST, lines: range, scope: ast.AST, tree: ast.AST) ->
     catches = any(isinstance(node, ast.Try) for node in own)
     folders = tuple(ast.unparse(n) for n in own if _called(n).endswith(("makedirs", "mkdir")))
     reason = next(iter(changes + state), "")
-    return GuardedBlock(kind, lines, reason, catches, folders, tuple(calls))
+    branches = (node for node in own if isinstance(node, ast.If))
+    tests = frozenset(n for each in branches for n in range(each.lineno, each.body[0].lineno))
+    return GuardedBlock(kind, lines, reason, catches, folders, tuple(calls), tests)
 
 
 def _writes(node: ast.AST) -> bool:

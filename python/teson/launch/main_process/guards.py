@@ -227,7 +227,7 @@ def _enter(
 
         # In a loop, a single worker has no use for the observation.
         is_watched = others_wait or (runner.workers.count > 1 and block.kind == Kind.WRITES)
-        watch = BlockWatch(runner, frame, note, on_change if is_watched else None)
+        watch = BlockWatch(runner, frame, block.tests, note, on_change if is_watched else None)
         stack.enter_context(watch)
     if runner and others_wait:
         runner.share_guarded_block = share

@@ -29,15 +29,21 @@ class BlockWatch:
     body of `if rank == 0 and step == 100` is thus observed, although its guard is nothing new."""
 
     def __init__(
-        self, runner: StepRunner, frame: FrameType, note: pathlib.Path, on_change: OnChange | None
+        self,
+        runner: StepRunner,
+        frame: FrameType,
+        tests: frozenset[int],
+        note: pathlib.Path,
+        on_change: OnChange | None,
     ) -> None:
+        """`tests` are the lines of the block's conditions."""
         self._runner = runner
         self._frame = frame
         self._note = note
         self._on_change = on_change
         self._census = Census(lambda: script_roots(runner.registry))
+        self._tests = tests
         self._lines: set[int] = set()  # that this visit has reached
-        self._first_variables = self._variables() if on_change else set()
         self._kept_before: Digests = {}
         self._random_state = randomness.get_state()
         self._tracker_count = len(process.worker().leader_listeners)
@@ -49,7 +55,8 @@ class BlockWatch:
     def on_line(self) -> None:
         """The frame is about to run a line of the block."""
         line = self._frame.f_lineno
-        if not self._on_change or line in self._lines:
+        # After a statement it is too late, since the block may undo what that has changed.
+        if not self._on_change or line in self._lines or not self._lines <= self._tests:
             return
         self._lines.add(line)
         visits = self._runner.script.surroundings.findings.rounds
@@ -57,8 +64,6 @@ class BlockWatch:
         visits[key] += 1
         if is_power_of_two(visits[key]) and not self._census.holders:
             self._kept_before = self._kept_state()
-            assigned = self._variables() - self._first_variables
-            self._census.temporaries = {name for name, _ in assigned}
             self._census.update()
 
     def __exit__(self, error: object, *_: object) -> None:
@@ -75,9 +80,6 @@ class BlockWatch:
         if not (self._on_change and self._note.exists()):
             randomness.set_state(self._random_state)
 
-    def _variables(self) -> set[tuple[str, int]]:
-        return {(name, id(value)) for name, value in self._frame.f_locals.items()}
-
     def _kept_state(self) -> Digests:
         """Returns what the workers compare in a loop. A sharded worker cannot take that alone."""
         if self._runner.sharding or len(self._runner.script.position.frames) == 1:
@@ -88,9 +90,6 @@ class BlockWatch:
         """Whether the other workers need this change. blocks.py knows which of the frame's
         variables are read later, and saving a model updates its config."""
         if holder.value is self._frame.f_globals or type(holder) in (Locals, Cursor):
-            return False
-        variables = (key for parent, key in holder.lineage() if parent.is_namespace)
-        if self._census.temporaries.intersection(variables):  # The block has made this object.
             return False
         is_weight = type(holder) is Array or holder.key in ("_modules", "_parameters", "_buffers")
         return is_weight or not is_declared(holder.owner().value, compat.SETS_ITSELF_UP)

@@ -166,6 +166,7 @@ for epoch in job.steps(range(2)):
 def test_a_count_that_will_change_the_loss_is_refused_at_once(case):
     text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2, status=1).text()
     assert "`meter.count`" in text and "`teson torchrun --nproc-per-node 2" in text, text
+    assert text.count("`meter.count`") <= 2, text  # when it happens, and as the last line
 
 
 def test_an_error_over_the_runs_own_files_is_explained(case):

@@ -18,6 +18,7 @@ namespace teson::cluster {
 namespace {
 
 constexpr double seconds_to_go_by = 2;
+constexpr std::size_t repeated_cause_bytes_max = 100;
 
 bool has_replicas(const job::Config& config) {
   return recovery_policy(config).owns_quorum || config.cluster.replicas > 1;
@@ -83,13 +84,17 @@ void RunConsole::show_lines(std::string_view lines) {
 
 void RunConsole::show_failure(job::EventRecord event) {
   const std::string text = message_of(event);
+  const std::string earlier_cause =
+      std::exchange(long_cause_, event.cause.size() > repeated_cause_bytes_max ? event.cause : "");
+  const bool is_as_others =
+      !long_cause_.empty() && long_cause_ == earlier_cause && has_replicas(config_);
   if (const std::string exception = std::exchange(exception_above_, ""); !exception.empty()) {
     // Only its place in the script may follow, or `KeyError: 1` would match `KeyError: 12`.
     const std::size_t place = (event.cause + " (").find(exception + " (");
     if (place != std::string::npos)
       event.cause.replace(place, std::string::npos, "the exception above");
   }
-  if (std::exchange(last_failures_[event.replica.value_or(0)], text) == text)
+  if (std::exchange(last_failures_[event.replica.value_or(0)], text) == text || is_as_others)
     event.cause = "the same cause";
   if (has_replicas(config_)) return message(message_of(event));
   const std::int64_t step = std::exchange(attempts_step_, 0);
@@ -114,7 +119,10 @@ void RunConsole::show(const job::EventRecord& event) {
   if (event.is_snapshot && event.kind == job::EventKind::checkpoint) return;
   if (!has_replicas(config_) && event.kind == job::EventKind::rejoin) return;
   if (event.kind == job::EventKind::failure) return show_failure(event);
-  if (const std::string text = message_of(event); !text.empty()) message(text);
+  std::string text = message_of(event);
+  if (const std::size_t place = text.find(long_cause_); !long_cause_.empty() && place != text.npos)
+    text.replace(place, long_cause_.size(), "the error above");
+  if (!text.empty()) message(text);
   if (event.kind == job::EventKind::checkpoint && wanted_after_ && event.step > wanted_after_) {
     wanted_after_.reset();
     message(fmt::format("checkpoint of step {}: {}", event.step.value_or(0), event.cause));

@@ -69,6 +69,7 @@ class RunConsole {
   std::string exception_above_;               ///< the last line of the newest traceback
   bool is_within_line_ = false;               ///< as after a script's progress bar
   std::map<int, std::string> last_failures_;  ///< by replica
+  std::string long_cause_;  ///< of the newest failure, if it is too long to repeat
   bool time_told_ = false;
   std::optional<std::int64_t> wanted_after_, saving_;
   Instant saving_since_{};

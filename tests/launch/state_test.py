@@ -57,6 +57,11 @@ def test_many_generated_scripts_restart(case):
 
 
 @pytest.mark.soak
+def test_aliases_of_kept_state_survive_restarts(case):
+    plain(case, [SCRIPTS / "generated_aliases.py", SEED, amount(sampled=50, whole=300)])
+
+
+@pytest.mark.soak
 def test_a_kept_loader_does_not_continue_a_pass_that_the_script_has_left(case):
     assert "{'same': 1}" in plain(case, [SCRIPTS / "generated.py", 780024, 1])
 
@@ -91,7 +96,8 @@ def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
 @pytest.mark.parametrize(
     "kind",
     """loops caches helpers_caches indices activations files random_effects streams stateful_loaders
-    trainers credentials repeated_items dynamic_rope long_lists cycles reordered_dicts""".split(),
+    trainers credentials repeated_items dynamic_rope long_lists cycles reordered_dicts
+    reassigned_containers late_modules large_attributes""".split(),
 )
 def test_a_restart_restores(case, kind):
     plain(case, [SCRIPTS / "restart_checks.py", kind])

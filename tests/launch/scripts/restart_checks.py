@@ -206,7 +206,7 @@ def item(x):
     text, is_same = after_restarts(code + ITEMS, [2])
     assert is_same and "teson:" not in text, text
     text, _ = after_restarts(code + ITEMS, [], replicas=2)
-    assert "`order` changed on one worker only" in text, text
+    assert "`order` got another order of keys on one worker only" in text, text
 
 
 def indices():
@@ -375,6 +375,85 @@ def stateful_loaders():
         code = f"{head}loader = {generated.STATEFUL}{kind}\n{loop}"
         text, is_same = after_restarts(code, [3, 5, 12, 14])
         assert is_same and "teson:" not in text, (kind, loop, text)
+
+
+CALLBACK = """
+import os, zlib, tiny_trainer, transformers
+{}
+class Curriculum(transformers.TrainerCallback):
+    def __init__(self):
+        self.current = self.easy = easy
+        self.hard, self.weights, self.seen, self.new, self.alias = hard, defaults, [], None, None
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 2:
+            {}
+        {}
+        self.seen.append(zlib.crc32(repr((self.current, self.weights, self.alias)).encode()))
+defaults = dict(a=[1])
+callback = Curriculum()
+tiny_trainer.make([callback], save_strategy="no", disable_tqdm=True).train()
+print("RESULT", callback.seen, zlib.crc32(repr((easy, hard, defaults)).encode()))
+"""
+
+
+def restart_callback(data, change, each_step="pass"):
+    """Returns the output with two restarts, whether it is plain Python's, and the state's size."""
+    import transformers.trainer  # noqa: F401
+
+    script = pathlib.Path("callback.py").absolute()
+    script.write_text(CALLBACK.format(data, change, each_step))
+    expected = result_of(restarted([script], [], is_launched=False))
+    folder = tempfile.mkdtemp(dir=".")
+    text = "".join(session(folder, [script], stop) for stop in (3, 5, 0))
+    return text, result_of(text) == expected != [], pathlib.Path(folder, "state").stat().st_size
+
+
+def reassigned_containers():
+    for change, each_step in (
+        ("self.current = self.hard", "self.hard.append(0)"),
+        ("self.current = [9]; self.weights = dict(a=[2])", "self.easy.append(0)"),
+        ("self.current, self.hard = self.hard, self.current", "self.current.append(0)"),
+        ("self.new = self.alias = [0]", "self.new and self.new.append(0)"),
+    ):
+        text, is_same, _ = restart_callback("easy, hard = [1, 2], [3, 4, 5]", change, each_step)
+        assert is_same and "teson:" not in text, (change, text)
+    code = """
+easy, hard = [1.0], [2.0, 3.0]
+job.keep(state=(state := dict(current=easy)))
+for n in job.steps(range(9)):
+    step(torch.ones(2) * (sum(state["current"]) - sum(easy)) / 9)
+    hard.append(0.5)
+    if n == 1:
+        state["current"] = hard
+"""
+    text, is_same = after_restarts(code, [3, 5])
+    assert is_same and "teson:" not in text, text
+
+
+def late_modules():
+    """A flag that stands for a lost module is not restored, so the script makes a new one."""
+    each_step = """if state.global_step >= 2 and not getattr(self, "is_active", False):
+            self.average, self.is_active = tiny_trainer.torch.nn.Linear(1, 1), True
+        state.global_step >= 2 and self.average.zero_grad()"""
+    text, is_same, _ = restart_callback("easy = hard = 0", "pass", each_step)
+    assert is_same and "has not restored `Curriculum.average`" in text, text
+    assert "made before the first step" in text, text
+
+
+def large_attributes():
+    """Each of the two lists has 2 MB, and is saved only if it has changed."""
+    data = "easy, hard = ([dict(text=f'{n:1000}', k=k) for n in range(2000)] for k in (%s, 2))"
+    for change, saved_lists in (
+        ("pass", 0),
+        ("self.current = self.hard", 0),
+        ("self.current = [1]", 0),
+        ("self.hard[1501]['k'] += 1", 1),
+    ):
+        text, is_same, size = restart_callback(data % 1, change)
+        assert is_same and "restored" not in text, (change, text)
+        assert size // 2_000_000 == saved_lists, (change, size)
+    text, _, _ = restart_callback(data % "os.getpid()", "pass")
+    assert "has not restored `Curriculum.current`" in text, text
 
 
 def trainers():

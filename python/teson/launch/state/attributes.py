@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections import defaultdict
-from typing import Any
+from typing import Any, Callable
 
 import torch
 
@@ -25,7 +25,7 @@ _KEPT_OTHERWISE = (
     torch.utils.data.DataLoader,
 )
 
-Attributes = dict[str, tuple[str, Any]]  # "data", "state" or "helper", and what was saved
+Attributes = dict[str, tuple[str, Any]]  # "data", "state", "helper" or "object", with a value
 
 
 def _is_helper(value: object) -> bool:
@@ -39,24 +39,37 @@ def _entries(owner: object) -> Any:
     return getattr(owner, "__dict__", owner if isinstance(owner, dict) else {})
 
 
-def attributes_of(owner: object, depth: int = 1) -> Attributes:
-    """Returns the attributes that can be saved, and leaves out the rest. Data is not copied."""
+def attributes_of(
+    owner: object, is_rebuilt: Callable[[object], bool], depth: int = 1
+) -> Attributes:
+    """Returns the attributes that can be saved, and leaves out the rest. Data is not copied.
+
+    It also leaves out each value that `is_rebuilt` by a restarted worker."""
     found: Attributes = {}
     for name, value in _entries(owner).items():
-        if name in NOT_STATE or isinstance(value, _KEPT_OTHERWISE):
+        if name in NOT_STATE or is_rebuilt(value):
             continue
-        if is_data(value):
+        if isinstance(value, _KEPT_OTHERWISE):
+            if hasattr(type(value), "state_dict"):
+                found[name] = "object", None
+        elif is_data(value):
             found[name] = "data", value
         elif isinstance(value, GENERATORS) or hasattr(type(value), "load_state_dict"):
             found[name] = "state", state_of(value)
         elif depth < _DEPTH_MAX and _is_helper(value):
-            found[name] = "helper", attributes_of(value, depth + 1)
+            found[name] = "helper", attributes_of(value, is_rebuilt, depth + 1)
     return found
 
 
 def load_attributes(owner: object, attributes: Attributes) -> None:
     """Restores a result of `attributes_of`. Raises Refusal if an object to load into is missing."""
+    # A flag may say that the training has made an object, such as an averaged model, which this
+    # worker lacks. The census names both.
+    objects = (name for name, (kind, _) in attributes.items() if kind == "object")
+    lacks_object = any(_entries(owner).get(name) is None for name in objects)
     for name, (kind, saved) in attributes.items():
+        if kind == "object" or (lacks_object and saved is True):
+            continue
         present = owner[name] if isinstance(owner, defaultdict) else _entries(owner).get(name)
         if kind == "data":
             _entries(owner)[name] = restore(present, saved)

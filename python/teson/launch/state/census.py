@@ -172,12 +172,29 @@ class Census:
         # What has lost its parent may still be reachable through another holder.
         referrers = {number for each in loose.values() for number in each.referrers}
         pending = [self.holders[number] for number in referrers if number in self.holders]
+        pending += self._reattach(pending, loose)
         pending += (each for each in changed if id(each.value) not in loose)
         self._weight_memory = self._registry.weight_memory()
         # Temporaries and sets come last, so that they name only objects that have no other path.
         self._walk(pending, loose, is_last=False)
         deferred = [each for each in pending if each.is_namespace or type(each.value) is set]
         return pending + self._walk(deferred, loose, is_last=True)
+
+    def _reattach(self, referrers: list[Holder], loose: dict[int, Holder]) -> list[Holder]:
+        """Attaches and returns the `loose` holders that an unchanged entry still leads to.
+
+        A restarted worker has them there too, even if the script has swapped their other names."""
+        attached = []
+        for parent in referrers:
+            if type(parent.value) is set or not parent.is_original():
+                continue
+            for key, value in parent.members().items():
+                if id(value) not in loose or id(value) in self.holders or key in parent.changes:
+                    continue
+                if not (parent.is_namespace and key in self.temporaries):
+                    self._attach(loose[id(value)], parent, key)
+                    attached.append(loose[id(value)])
+        return attached
 
     def _walk(self, pending: list[Holder], loose: dict[int, Holder], is_last: bool) -> list[Holder]:
         """Attaches all that is new below the `pending` holders, and returns them with the new ones.

@@ -10,7 +10,6 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
-import json
 import os
 from collections.abc import Hashable, Iterator
 from typing import Any
@@ -21,13 +20,16 @@ import torch
 from teson.launch import Refusal
 
 from .between_loops import BetweenLoops
+from .bulk import QUICK_BYTES_MAX, Checksum, checksum_of
 from .census import HOLDERS_MAX, Census, Place
 from .holders import (
+    HOOK_TABLES,
     MEMBERS_MAX,
     MISSING,
     ORDER,
     WHOLE,
     Array,
+    Attributes,
     Change,
     Cursor,
     Elements,
@@ -44,7 +46,6 @@ from .variables import is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
 _SUMMED_ENTRIES_MAX = 65_536
-_SUMMED_BYTES_MAX = 16_000_000
 _CONTAINERS = (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
 Entry = tuple[str, Path, Hashable, Packed]  # a name, a holder, its key, and the value or stamp
@@ -58,6 +59,7 @@ class Found:
     stamps: list[Entry]  # of what a restarted worker makes itself
     lost: list[str]  # the names of what has changed, but cannot be saved
     process: int  # the pid of the worker that has saved it
+    hooks: dict[Path, list[str]] = dataclasses.field(default_factory=dict)  # of changed tables
 
 
 class FoundState:
@@ -70,7 +72,7 @@ class FoundState:
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
         self._between_loops = BetweenLoops(census, registry)
         self._rebuilt: dict[str, list[Place]] = {}  # before the latest entry of each inner loop
-        self._checksums: dict[Holder, int | None] = {}  # of long containers, as the loop began
+        self._checksums: dict[Holder, Checksum | None] = {}  # of long containers, at the start
 
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
@@ -85,10 +87,12 @@ class FoundState:
         """Marks the variables that were assigned since the top of the enclosing loop as rebuilt.
 
         A restarted worker repeats that code. A changed number is still saved, since it may build on
-        the iterations that the worker skips. So is what only an earlier iteration has assigned."""
+        the iterations that the worker skips. So is data that only an earlier iteration has
+        assigned, but no new object: the worker may make its own on first use."""
         for holder, key in self._rebuilt.pop(loop, ()):
             is_temporary = holder.is_namespace and key in self._census.temporaries
-            if holder.changes.get(key) == Change.REBUILT and not is_temporary:
+            is_new_object = type(holder.children.get(key)) in (Attributes, Cursor, Holder)
+            if holder.changes.get(key) == Change.REBUILT and not (is_temporary or is_new_object):
                 holder.changes[key] = Change.STATE
 
         known = set(self._census.find(()).children.values())
@@ -122,7 +126,7 @@ class FoundState:
         packed = {}
         with_objects = set()  # the holders of a changed entry that is not data
         private = set()  # the scopes of credentials
-        advanced = []  # the names of iterators and native objects, which a flag does not stand for
+        advanced: list[str] = []  # iterators and native objects, which a flag does not stand for
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
             if holder.changes[key] == Change.REBUILT:
@@ -165,12 +169,14 @@ class FoundState:
                 found.stamps.append((*entry, stamp_of(value, self._registry)))
             else:
                 found.values.append((*entry, value))
+                if holder.key in HOOK_TABLES:
+                    found.hooks[holder.path()] = _hook_names(holder)
         found.lost += advanced
         return found
 
     def _unkept_changes(self) -> Iterator[tuple[Holder, Hashable, Any]]:
         """Yields the holder, key and value of each change that the registry does not save."""
-        kept = self._kept_objects()
+        kept = self.kept_objects()
         modules = set(map(id, self._registry.modules()))
         for holder in self._census.holders.values():
             # A holder that is not original is saved as a part of the entry that leads to it.
@@ -187,7 +193,7 @@ class FoundState:
                 if holder.changes[key] != Change.UNUSED and not (is_kept and is_data(value)):
                     yield holder, key, value
 
-    def _kept_objects(self) -> set[object]:
+    def kept_objects(self) -> set[object]:
         """Returns the `memory_of` each object that the registry puts into a checkpoint."""
         found: set[object] = set(map(memory_of, self._registry.tensors()))
         pending = list(map(state_of, self._registry.of_type(UncomparedState).values()))
@@ -218,7 +224,9 @@ class FoundState:
 
         With `within`, it restores only what that object holds, other than generators."""
         for holder, key in self._census.update():  # Loading the kept state has replaced these.
-            holder.changes.pop(key)
+            # What was filled in place stays marked, since it may leave the kept state later.
+            if holder.has_attributes or key in holder.children:
+                holder.changes.pop(key)
         inside = self._census.inside(within)
         unpacker = Unpacker(self._census)
         failed = list(found.lost)
@@ -230,6 +238,8 @@ class FoundState:
                 holder = self._census.find(path)
                 if within is not None and (holder not in inside or type(holder) is RandomGenerator):
                     continue
+                if path in found.hooks and found.hooks[path] == _hook_names(holder):
+                    continue  # The script has registered them again, with handles of its own.
                 if (packed, holder.get(key)) == (found.process, os.getpid()):
                     continue  # transformers' collators note which process has seeded them.
                 values.append((name, holder, key, unpacker.entry(holder, packed)))
@@ -273,25 +283,16 @@ class FoundState:
         return [each.name() for each in doubtful]
 
 
-def _checksum(holder: Holder) -> int | None:
-    """Returns a checksum of all entries of a long container, valid within this process.
-
-    Returns None if that takes too long, or if the entries are not plain data."""
-
-    def describe(leaf: object) -> object:
-        return (id(leaf), leaf._version) if isinstance(leaf, torch.Tensor) else vars(leaf)
-
+def _checksum(holder: Holder) -> Checksum | None:
+    """Returns that of a long container, or None if that takes too long or is not plain data."""
     if holder.size() > _SUMMED_ENTRIES_MAX:
         return None
-    text = ""
-    try:
-        for entry in holder.recorded.values() if type(holder) is Table else holder.value:
-            text += json.dumps(entry, default=describe)
-            if len(text) > _SUMMED_BYTES_MAX:
-                return None
-    except Exception:
-        return None
-    return hash(text)
+    entries = holder.recorded.values() if type(holder) is Table else holder.value
+    return checksum_of(list(entries), QUICK_BYTES_MAX)
+
+
+def _hook_names(table: Holder) -> list[str]:
+    return [getattr(each, "__qualname__", "") for each in table.recorded.values()]
 
 
 def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:

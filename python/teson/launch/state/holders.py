@@ -46,6 +46,7 @@ _MODULE_TABLES = {"_modules", "_parameters", "_buffers", "_forward_hooks", "_for
 _MODULE_INTERNALS = vars(Module()).keys() - _MODULE_TABLES
 _MODULE_HOOKS = ("_backward_hooks", "_backward_pre_hooks")
 _TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
+HOOK_TABLES = {"_forward_hooks", "_forward_pre_hooks", *_MODULE_HOOKS, *_TENSOR_HOOKS}
 _TENSORS = (torch.Tensor, torch.nn.Parameter, ShardedTensor)
 
 

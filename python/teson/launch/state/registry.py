@@ -47,6 +47,9 @@ class UncomparedState:
         """Returns the objects whose attributes it saves, with their names."""
         return []
 
+    def prepare_save(self) -> None:
+        """Precedes a `state_dict` that is stored, and so must be exact at any cost."""
+
 
 def new_generator(cls: type) -> object:
     """Makes an instance of one of the GENERATORS."""
@@ -256,7 +259,10 @@ class StateRegistry:
     def advice(self) -> str:
         """Returns how this kind of script has its state saved, for the end of a message."""
         if self.of_type(UncomparedState):
-            return "hold it as data in an attribute of the Trainer or of a callback"
+            return (
+                "hold it in an attribute of the Trainer or of a callback, "
+                "as data or as an object that is made before the first step"
+            )
         return "pass it to job.keep(), as data in a dict or as an object with a state_dict()"
 
     def trainable(self) -> TensorNames:
@@ -314,6 +320,8 @@ class StateRegistry:
     def save(self) -> StateDict:
         """Returns each object's state, whose tensors are not copies."""
         changed = self._changed_weights()
+        for kept in self.of_type(UncomparedState).values():
+            kept.prepare_save()
         states = {}
         for name, kept in self.objects.items():
             if name not in changed:

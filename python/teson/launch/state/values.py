@@ -121,6 +121,9 @@ def restore(target: Any, saved: Any) -> Any:
             saved = list(map(restore, target, saved))
         target.clear()
         target.extend(saved)
+    elif type(target) is type(saved) is set:
+        target.intersection_update(saved)
+        target.update(saved)
     else:
         return saved
     return target

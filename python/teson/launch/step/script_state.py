@@ -171,9 +171,10 @@ class ScriptState:
         self._found = None
         failed = sources.restore(scope.variables(), found["sources"]) if found else []
         sources.seek(None)
-        self._registry.load(state["kept"], state.get("structure", {}), self._saved)
-        if found:
-            self.surroundings.load(found, failed)
+        with self.surroundings.loading():
+            self._registry.load(state["kept"], state.get("structure", {}), self._saved)
+            if found:
+                self.surroundings.load(found, failed)
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:] = self.position.target
         self._rounds = state["rounds"]

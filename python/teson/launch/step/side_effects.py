@@ -211,7 +211,8 @@ class SideEffects:
             each for each in staying if objects.get(each) or self._is_setup(*each, values[each])
         ]
         if not self._is_alone:
-            unshared = [place for place in staying if place not in setups] + list(orders)
+            unshared = [place for place in staying if place not in setups]
+            self._warn(list(orders), "got another order of keys on one worker only")
             self._warn(unshared, "changed on one worker only, and cannot be shared with the others")
         self.census.accept(changed, bool(self._is_thorough))
         for holder, key in setups:

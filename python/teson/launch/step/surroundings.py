@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -16,6 +16,7 @@ from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
 from teson.launch.state.holders import Change
 from teson.launch.state.offsets import load_offsets, save_offsets
+from teson.launch.state.rebinding import find_bindings, rebinding
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
 
@@ -138,6 +139,7 @@ class Surroundings:
         return {
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
+            "bindings": find_bindings(self.census, self._found.kept_objects()),
             "offsets": save_offsets(self.census),
             "batch_makers": vars(find_batch_makers(self.census, self._scopes[-1].began_at)),
             "hooks": sorted(backward_hooks(self._registry)),
@@ -150,6 +152,10 @@ class Surroundings:
         self._goal = saved
         self.sources.seek(saved["sources"])
         self.findings.rules, _ = saved.get("effects", ({}, {}))
+
+    def loading(self) -> AbstractContextManager[None]:
+        """Surrounds the load of the kept state, and the `load` that follows it."""
+        return rebinding(self.census, self._goal.get("bindings", []))
 
     def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores what the census had found. Names what differs, and the sources that `failed`."""

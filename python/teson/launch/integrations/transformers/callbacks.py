@@ -26,6 +26,7 @@ from transformers.training_args import TrainingArguments
 from teson.launch import StateDict, current
 from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
+from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
 
 from .trackers import Trackers, is_tracker
@@ -42,7 +43,7 @@ def _handles(callback: TrainerCallback, event: str) -> bool:
     )
 
 
-def _state_in(event: str, callback: TrainerCallback) -> Attributes:
+def _state_in(event: str, callback: TrainerCallback, unchanged: UnchangedData) -> Attributes:
     """Leaves long lists to the census, which is quicker, unless the callback handles the event."""
     attributes = getattr(callback, "__dict__", {})
     if not _handles(callback, event):
@@ -51,7 +52,7 @@ def _state_in(event: str, callback: TrainerCallback) -> Attributes:
             for name, value in attributes.items()
             if type(value) is not list or len(value) <= SAMPLED_ABOVE
         }
-    return attributes_of(attributes)
+    return attributes_of(attributes, unchanged.has)
 
 
 class LineProgressCallback(PrinterCallback):
@@ -83,6 +84,7 @@ class JobCallbackHandler(CallbackHandler):
 
     def _start(self) -> None:
         self.trackers = Trackers()
+        self.unchanged_data = UnchangedData()  # of the trainer too
         # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
         self.epoch_start: StateDict = {}
         self.entering: StateDict | None = None
@@ -179,7 +181,7 @@ class JobCallbackHandler(CallbackHandler):
         has_run_here = False
 
         def states() -> list[Attributes]:
-            return [_state_in(event, each) for each in self.own_callbacks()]
+            return [_state_in(event, each, self.unchanged_data) for each in self.own_callbacks()]
 
         def report() -> StateDict:
             nonlocal has_run_here
@@ -187,6 +189,7 @@ class JobCallbackHandler(CallbackHandler):
             mark = partial(change_marker, held=[])
             before = [{name: mark(v) for name, v in each.items()} for each in states()]
             flags = vars(call())
+            self.unchanged_data.drop_changed(is_quick=event == "on_log")
             changed = [
                 {name: value for name, value in now.items() if mark(value) != old.get(name)}
                 for now, old in zip(states(), before)
@@ -213,7 +216,7 @@ class JobCallbackHandler(CallbackHandler):
         return [each for each in self.callbacks if not is_tracker(each)]
 
     def own_state(self) -> list[Attributes]:
-        return [attributes_of(each) for each in self.own_callbacks()]
+        return [attributes_of(each, self.unchanged_data.has) for each in self.own_callbacks()]
 
     def load_own_state(self, states: list[Attributes]) -> None:
         for callback, attributes in zip(self.own_callbacks(), states):

@@ -111,6 +111,10 @@ class TrainerRun(UncomparedState):
         if _NAME in self._names:
             return
         self.keep_modules()  # model_init and callbacks may have made some by now
+        # A later training's data may depend on an earlier training, which a restart skips.
+        if self.saved or current.runner().workers.step == 0:
+            for _, owner in self.owners():
+                attributes_of(owner, is_rebuilt=trainer.callback_handler.unchanged_data.add)
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         self._keep(optimizer=optimizer, scheduler=trainer.lr_scheduler, **{_NAME: self})
         if (scaler := trainer.accelerator.scaler) is not None:
@@ -175,10 +179,20 @@ class TrainerRun(UncomparedState):
         runner.script.surroundings.constants.forget()
         self._names = []
         self.lookahead = None
+        self._trainer.callback_handler.unchanged_data.clear()
 
     def history(self) -> StateDict:
         """Returns the fields of the TrainerState as data."""
         return dict(as_data(vars(self._trainer.state)))
+
+    def _unchanged_data(self) -> dict[int, str]:
+        """Returns the names of the large attributes that are not saved, by their stamps."""
+        holders = current.runner().script.surroundings.census.holders
+        stamps = self._trainer.callback_handler.unchanged_data.stamps()
+        return {stamps[number]: holders[number].name() for number in stamps if number in holders}
+
+    def prepare_save(self) -> None:
+        self._trainer.callback_handler.unchanged_data.drop_changed()
 
     def state_dict(self) -> StateDict:
         handler = self._trainer.callback_handler
@@ -189,7 +203,8 @@ class TrainerRun(UncomparedState):
             "epoch_random": self.epoch_random,
             "sources": self._epoch_sources,
             "data_has_state": self._dataset is not None and bool(self._dataset.has_state),
-            "attributes": attributes_of(self._trainer),
+            "attributes": attributes_of(self._trainer, handler.unchanged_data.has),
+            "unchanged_data": self._unchanged_data(),
             "epoch_start": handler.epoch_start,
             "state": self.history(),
             "control": vars(self._trainer.control),
@@ -200,6 +215,13 @@ class TrainerRun(UncomparedState):
     def load_state_dict(self, state: StateDict) -> None:
         trainer = self._trainer
         self.saved = None
+        rebuilt = self._unchanged_data()
+        for stamp, name in state.get("unchanged_data", {}).items():
+            if stamp not in rebuilt:
+                current.runner().workers.warn(
+                    f"the restart has not restored `{name}`, which is too large to be saved while "
+                    "it is unchanged. Let the script build the same data each time"
+                )
         load_attributes(trainer, state["attributes"])
         # Only the checkpoints of earlier releases have "state_aliases" and "settings".
         vars(trainer).update(dict.fromkeys(state.get("state_aliases", ()), trainer.state))

@@ -1,0 +1,101 @@
+"""Tells whether a large container, such as a list of samples, has changed anywhere inside."""
+
+from __future__ import annotations
+
+import math
+import pickle
+import zlib
+from collections import UserDict, deque
+from contextlib import suppress
+from pathlib import PurePath
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+
+from .values import is_data, sampled, stamp
+
+_BULK_BYTES_MIN = 1 << 20
+QUICK_BYTES_MAX = 16 << 20  # A checksum of so many takes about a tenth of a second.
+
+
+class Checksum(NamedTuple):
+    """It is valid within one process, since a tensor counts by its identity and version."""
+
+    crc: int
+    size: int  # in bytes, without the elements of tensors
+
+
+class _Summer(pickle.Pickler):
+    """Uses pickle only as a native walk over containers. Its output is summed up and dropped."""
+
+    def __init__(self, bytes_max: float) -> None:
+        super().__init__(self)
+        self.fast = True  # A memo of all objects would take more memory than they do.
+        self.checksum = Checksum(crc=0, size=0)
+        self._bytes_max = bytes_max
+
+    def write(self, data: bytes) -> None:
+        crc, size = self.checksum
+        self.checksum = Checksum(zlib.crc32(data, crc), size + len(data))
+        if self.checksum.size > self._bytes_max:
+            raise OverflowError
+
+    def reducer_override(self, leaf: Any) -> Any:
+        """Describes what is no builtin, without calling its `__reduce__`."""
+        if leaf is tuple:
+            return NotImplemented
+        if isinstance(leaf, torch.Tensor):
+            return tuple, (id(leaf), leaf._version)
+        if isinstance(leaf, (numpy.ndarray, numpy.generic)) and not leaf.dtype.hasobject:
+            return tuple, (leaf.tobytes(),)
+        if isinstance(leaf, (dict, UserDict)):
+            return tuple, tuple(leaf.items())
+        if isinstance(leaf, (list, tuple, deque)):
+            return tuple, tuple(leaf)
+        return tuple, (str(leaf) if isinstance(leaf, PurePath) else vars(leaf),)
+
+
+def checksum_of(value: object, bytes_max: float = math.inf) -> Checksum | None:
+    """Returns None if the value is larger, contains itself, or has native objects."""
+    summer = _Summer(bytes_max)
+    try:
+        summer.dump(value)
+    except Exception:
+        return None
+    return summer.checksum
+
+
+class UnchangedData:
+    """The large containers that are as they were when a training began.
+
+    A restarted worker has made them itself, so they need be neither saved nor sent."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[int, tuple[object, Checksum, int]] = {}  # each with its stamp
+
+    def has(self, value: object) -> bool:
+        return id(value) in self._by_id
+
+    def add(self, value: object) -> bool:
+        """Adds it if it is a large container of data, and returns whether it is one."""
+        if type(value) in (list, dict) and not self.has(value):
+            with suppress(RecursionError):  # It contains itself.
+                found = is_data(sampled(value, 0, {})) and checksum_of(value)
+                if found and found.size >= _BULK_BYTES_MIN:
+                    self._by_id[id(value)] = value, found, stamp(value)
+        return self.has(value)
+
+    def stamps(self) -> dict[int, int]:
+        """Returns, by the id of each container, a digest that other processes can compare with."""
+        return {number: first_stamp for number, (_, _, first_stamp) in self._by_id.items()}
+
+    def clear(self) -> None:
+        self._by_id.clear()
+
+    def drop_changed(self, is_quick: bool = False) -> None:
+        """Reads them again. If it `is_quick`, it reads only a sample of the largest."""
+        for value, first, first_stamp in list(self._by_id.values()):
+            is_read = first.size <= QUICK_BYTES_MAX or not is_quick
+            if stamp(value) != first_stamp or (is_read and checksum_of(value) != first):
+                del self._by_id[id(value)]

@@ -209,6 +209,28 @@ def item(x):
     assert "`order` got another order of keys on one worker only" in text, text
 
 
+def unmerged_entries():
+    """Many moving averages get one warning, and a dict that each item discards gets none."""
+    code = """
+table = dict.fromkeys("abcdefgh", 1.0)
+def item(x):
+    table.update({key: value / 2 + 1 for key, value in table.items()})
+    model(x).backward()"""
+    text, _ = after_restarts(code + ITEMS, [], replicas=2)
+    assert text.count("teson:") == 1 and "`table['e']` and 3 more will differ" in text, text
+    code = """
+backup, weight = {}, model[1].weight
+def item(x):
+    global backup
+    backup["weight"] = weight.data.clone()
+    weight.data.add_(1)
+    model(x).backward()
+    weight.data = backup["weight"]
+    backup = {}"""
+    text, is_same = after_restarts(code + ITEMS, [2], replicas=2)
+    assert is_same and "teson:" not in text, text
+
+
 def indices():
     code = """
 log, k, calls = torch.zeros(99), 0, 0

@@ -378,15 +378,25 @@ class SideEffects:
             if count == self.count:
                 merged = {place: observed.get(place, _old(place)) for place in by_place}
 
+        unmerged = []
         for place, values in by_place.items():
             if results := options(place):
                 merged[place] = next(iter(results.values()))
             elif place not in merged:
-                self._report_unmerged([place] if observe else [])
+                unmerged.append(place)
                 # A list gets all that was appended, and anything else its last change.
                 rule = "sum" if type(place[0]) is Elements and place[1] == WHOLE else "last change"
                 merged[place] = predictions([rule], _old(place), values)[rule]
+        if observe:
+            self._report_unmerged([place for place in unmerged if not self._is_discarded(place[0])])
         return merged
+
+    def _is_discarded(self, holder: Holder) -> bool:
+        """Whether the items have replaced the only reference to it, as that to a scratch dict."""
+        parent = holder.parent
+        if parent is None or holder.referrers - {id(parent.value)}:
+            return False
+        return (parent, holder.key) in self._by_item
 
     def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> Values:
         """Returns the changes that the first `count` items make when they run in order."""

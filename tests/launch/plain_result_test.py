@@ -163,6 +163,57 @@ for epoch in job.steps(range(2)):
     assert (case.folder / "log").read_text().split() == ["header", "0", "1"]
 
 
+CALLBACK = """
+import collections, types, tiny_trainer, transformers
+class Monitor(transformers.TrainerCallback):
+    def __init__(self):
+        self.calls, self.history = 0, collections.defaultdict(list)
+        self.meter, self.large = types.SimpleNamespace(total=0), [0.5] * 20000
+    def on_step_begin(self, args, state, control, **_):
+        self.calls += 1
+        {}
+trainer = tiny_trainer.make([monitor := Monitor()], gradient_accumulation_steps=2, save_steps=99)
+trainer.train()
+print("RESULT", [monitor.calls, monitor.meter.total, *monitor.history.values()])
+"""
+WITH_SCRIPTS = {"PYTHONPATH": str(SCRIPTS)}
+
+
+def test_a_successor_has_what_a_callback_changes_under_a_guard(case):
+    code = """if state.is_world_process_zero:
+            self.history[self.calls // 6].append(self.calls)
+            self.meter.total += self.calls
+            self.large.append(0.5)"""
+    (case.folder / "a.py").write_text(CALLBACK.format(code))
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
+    assert result_in(text) == [[8, 36, [1, 2, 3, 4, 5], [6, 7, 8]]], text
+    assert "`Monitor.large` has changed only on an earlier main process" in text, text
+
+
+def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case):
+    code = """if state.is_world_process_zero:
+            if not self.history:
+                self.file = open("log", "a", buffering=1)
+            self.history[0].append(0)
+            print(self.calls, file=self.file)"""
+    (case.folder / "a.py").write_text(CALLBACK.format(code))
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
+    assert (case.folder / "log").read_text().split() == list("12345678"), text
+    assert "`Monitor.history` has changed only on an earlier main process" in text, text
+
+
+def test_a_scheduler_that_a_callback_replaces_is_named_and_fails_the_witness(case):
+    code = """if self.calls == 2:
+            trainer.lr_scheduler = transformers.get_scheduler("cosine", trainer.optimizer, 3, 6)"""
+    (case.folder / "a.py").write_text(CALLBACK.format(code))
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, options=["--steps=3"]).text()
+    assert "`trainer.lr_scheduler` changed by step 2" in text, text
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, status=1).text()
+    assert "step 4 differs in the state of optimizer" in text, text
+
+
 def test_a_count_that_will_change_the_loss_is_refused_at_once(case):
     text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2, status=1).text()
     assert "`meter.count`" in text and "`teson torchrun --nproc-per-node 2" in text, text

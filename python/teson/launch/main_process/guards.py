@@ -45,6 +45,7 @@ _REPEATED_LATER = (
     "run it too after a rollback. If the run fails instead, start it again"
 )
 _answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
+answered = 0  # how many guards have got such an answer
 _between_barriers: list[ExitStack] = []
 _warned: set[tuple[str, str]] = set()
 _was_noted = functools.cache(os.path.exists)  # A loop must not ask the file system in every step.
@@ -152,6 +153,8 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     if is_adapted(frame):
         return True
     if _answers and _answers[-1] is not None:
+        global answered
+        answered += 1
         return _answers[-1]
     if not process.is_main_thread():
         return True

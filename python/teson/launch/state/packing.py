@@ -164,7 +164,12 @@ class Packer:
         if cls in GENERATORS:
             return "generator", number, GENERATORS.index(cls), state_of(value)
         if self._is_record(cls):
-            return "instance", number, self._pack(cls), self._pack(vars(value))
+            try:
+                return "instance", number, self._pack(cls), self._pack(vars(value))
+            except NotData as error:
+                # Its data is lost with the part, as a new scheduler's is with its function.
+                error.is_harmless &= not (is_user_object(value) or hasattr(cls, "state_dict"))
+                raise
         return "leaf", number, self._leaf(value, may_be_trained=False)
 
     def _leaf(self, value: Any, may_be_trained: bool = True) -> Any:

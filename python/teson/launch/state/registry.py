@@ -390,7 +390,12 @@ class StateRegistry:
     ) -> None:
         slots: dict[str, TensorSlot] = state["tensors"]
         constants = self._constants[name] = state["constants"]
-        different = tensors.keys() ^ {*slots, *constants}
+        if missing := {*slots, *constants} - tensors.keys():
+            raise Refusal(
+                f"the run was saved with {name}.{min(missing)}, which the script has not made yet. "
+                "Make all modules before the first step, or begin again with --start-anew"
+            )
+        different = tensors.keys() - {*slots, *constants}
         for key in tensors.keys() - different:
             tensor = tensors[key]
             if key in constants and checksums([tensor]) != [constants[key]]:

@@ -88,6 +88,7 @@ class Round:
     steps_left: int | None = None  # after this one
     # Computes an item twice, and returns the parameters whose gradients differ.
     repeat: Callable[[Item], list[str]] | None = None
+    runs_script: bool = True  # False if it only passes a value on
 
     def item_digests(self) -> list[int]:
         """Returns what the workers compare to know that they have the same items."""

@@ -186,7 +186,7 @@ class StepRunner:
             return self.workers.of_shards(found)
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
-        serialized = self.script.run(Round(kind, claims, items, compute))
+        serialized = self.script.run(Round(kind, claims, items, compute, runs_script=isolates))
         values, by_item = zip(*(from_bytes(each, self.workers.device) for each in serialized))
         effects.finish(list(by_item), None if self.script.position.target else observe)
         isolation.merge(list(by_item))

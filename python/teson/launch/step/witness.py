@@ -124,7 +124,8 @@ class Witness:
         if self._expected is not None:
             ends = self._expected[len(self._seen)].get(_CALL) == _UPDATE
         else:
-            ends = self._has_stepped or (rehearses and round_.kind == RoundKind.once)
+            may_write = round_.kind == RoundKind.once and round_.runs_script
+            ends = self._has_stepped or (rehearses and may_write)
             ends = ends and not self.skipped_value(round_)
         if ends:
             self.at_boundary()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import copy
 import os
 from functools import partial
+from itertools import filterfalse
 from typing import Any, Callable
 
 from transformers.trainer_callback import (
@@ -29,6 +30,7 @@ from teson.launch.state.attributes import Attributes, attributes_of, load_attrib
 from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
 
+from .guarded_state import GuardedState
 from .trackers import Trackers, is_tracker
 
 _REPORTING = ("on_log", "on_save", "on_evaluate", "on_predict")
@@ -85,6 +87,7 @@ class JobCallbackHandler(CallbackHandler):
     def _start(self) -> None:
         self.trackers = Trackers()
         self.unchanged_data = UnchangedData()  # of the trainer too
+        self._stale: set[str] = set()  # the attributes whose guarded changes this worker lacks
         # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
         self.epoch_start: StateDict = {}
         self.entering: StateDict | None = None
@@ -117,13 +120,32 @@ class JobCallbackHandler(CallbackHandler):
         if event in _REPORTING:
             self._report(event, call, state, control, details)
             return control
+        is_shared = runner.workers.count > 1 and event not in _BEGINNING + _UNSYNCHRONIZED
+        guarded = GuardedState(filterfalse(is_tracker, callbacks) if is_shared else ())
+        answered = guards.answered
         with runner.locally(event, replicated=True):
             control = call(is_everywhere=True)
         if event not in _UNSYNCHRONIZED:
-            # A callback may have stopped the training by its clock.
-            flags, self.trackers.runs = runner.from_leader((vars(control), self.trackers.runs))
-            vars(control).update(flags)
+            self._follow_leader(control, guarded, has_guards=guards.answered > answered)
         return control
+
+    def _follow_leader(
+        self, control: TrainerControl, guarded: GuardedState, has_guards: bool
+    ) -> None:
+        """Takes the leader's decisions, since a callback may stop the training by its clock."""
+        runner = current.runner()
+        own: list[Any] = [vars(control), self.trackers.runs]
+        if has_guards and runner.workers.leads and (changes := guarded.changes()):
+            own += changes, guarded.objects()  # Stored witnesses have hashed only the first two.
+        flags, self.trackers.runs, *extras = runner.from_leader(tuple(own))
+        vars(control).update(flags)
+        if extras:
+            guarded.take(extras[0], extras[1], self._stale)
+        runner.workers.warn_once(
+            sorted(self._stale),
+            "has changed only on an earlier main process, and could not be shared, so this "
+            "one has an older value. Change it outside the callback's guard, or in on_log",
+        )
 
     def _call(
         self,

@@ -56,7 +56,7 @@ void Stops::give_up(std::string reason, bool users_mistake) {
                      .users_mistake = users_mistake && !run_.first_commit};
   if (!run_.first_commit || !groups_.any_trains()) return end(std::move(failed));
   run_.journal.warning(failed.reason +
-                       "; the others end at the next step boundary, with a checkpoint");
+                       "; replicas that can finish the step end there, with a checkpoint");
   failure_ = std::move(failed);
   for (Group& group : groups_)
     groups_.tell(group, ReplicaLifecycle::Scheduled{});

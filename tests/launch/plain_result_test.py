@@ -204,6 +204,25 @@ def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case):
     assert "`Monitor.history` has changed only on an earlier main process" in text, text
 
 
+def test_sums_that_a_script_adds_to_the_trainers_state_and_control(case):
+    (case.folder / "a.py").write_text("""
+import collections, tiny_trainer, transformers
+class Extend(transformers.TrainerCallback):
+    def on_train_begin(self, args, state, control, **_):
+        state.counts, control.counts = collections.defaultdict(int), collections.defaultdict(int)
+def count(*_):
+    trainer.state.counts[trainer.state.global_step // 7] += 1
+    trainer.control.counts[trainer.state.global_step // 7] += 10
+trainer = tiny_trainer.make([Extend()], gradient_accumulation_steps=2, save_strategy="no")
+trainer.model.register_forward_hook(count)
+trainer.train()
+print("RESULT", [*trainer.state.counts.values(), *trainer.control.counts.values()])
+""")
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=3"]}
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
+    assert result_in(text) == [[14, 2, 140, 20]] and "teson: `" not in text, text
+
+
 def test_a_scheduler_that_a_callback_replaces_is_named_and_fails_the_witness(case):
     code = """if self.calls == 2:
             trainer.lr_scheduler = transformers.get_scheduler("cosine", trainer.optimizer, 3, 6)"""

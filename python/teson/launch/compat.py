@@ -353,6 +353,8 @@ NOT_WATCHED = frozenset(
     google.cloud google.oauth2 authlib oauthlib hvac kubernetes anthropic openai clearml comet_ml
     neptune huggingface_hub.inference""".split()
 )
+# Of these dataclasses among them, the attributes that a script adds to the fields are watched.
+EXTENSIBLE = frozenset(f"transformers.trainer_callback.Trainer{x}" for x in ("Control", "State"))
 # Their attributes mirror native data, so only their replacement is noticed.
 NOT_ENTERED = frozenset("datasets enum evaluate numpy.memmap pathlib pyarrow PIL".split())
 # The same, but a change of their length is noticed too, as when a table gets a row for each step.

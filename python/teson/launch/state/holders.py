@@ -284,8 +284,9 @@ class Attributes(Table):
         return self._watched(self.recorded) | implied
 
     def _watched(self, entries: Entries) -> Entries:
-        """Leaves out the bookkeeping of Python, of torch.nn.Module and of Tesón."""
-        internals = _MODULE_INTERNALS if issubclass(type(self.value), Module) else ()
+        """Leaves out the bookkeeping of Python, of modules, of a Trainer and of Tesón."""
+        cls = type(self.value)
+        internals = _MODULE_INTERNALS if issubclass(cls, Module) else _declared_fields(cls)
         return {
             name: value
             for name, value in entries.items()
@@ -525,6 +526,14 @@ def _is_within(name: str, declared: frozenset[str]) -> bool:
     return name in declared or ("." in name and _is_within(name.rpartition(".")[0], declared))
 
 
+def _declared_fields(cls: Any) -> Collection[str]:
+    """Returns the fields of its base in compat.EXTENSIBLE, if it has one."""
+    for base in cls.__mro__:
+        if f"{base.__module__}.{base.__name__}" in compat.EXTENSIBLE:
+            return list(base.__dataclass_fields__)
+    return ()
+
+
 def is_unwatched(value: Any) -> bool:
     """Whether it is one of Tesón's own objects, or is declared not to be state."""
     cls = type(value)
@@ -558,6 +567,8 @@ def kind_of(value: Any) -> type[Holder]:
         return Holder
     if hasattr(cls, "__next__") and (cls.__module__ == "builtins" or is_unwatched(value)):
         return Cursor
+    if _declared_fields(cls):
+        return Attributes
     if is_declared(value, compat.SEEN_BY_LENGTH):
         return Cursor
     if is_unwatched(value) or is_declared(value, compat.NOT_ENTERED):

@@ -138,7 +138,7 @@ class JobCallbackHandler(CallbackHandler):
         if has_guards and runner.workers.leads and (changes := guarded.changes()):
             own += changes, guarded.objects()  # Stored witnesses have hashed only the first two.
         flags, self.trackers.runs, *extras = runner.from_leader(tuple(own))
-        vars(control).update(flags)
+        restore(vars(control), flags)
         if extras:
             guarded.take(extras[0], extras[1], self._stale)
         runner.workers.warn_once(
@@ -225,7 +225,7 @@ class JobCallbackHandler(CallbackHandler):
             }
 
         result = current.runner().once(report)
-        vars(control).update(result["control"])
+        restore(vars(control), result["control"])
         if has_run_here:
             return
         state.log_history[first_line:] = result["lines"]

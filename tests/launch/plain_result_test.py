@@ -223,6 +223,36 @@ print("RESULT", [*trainer.state.counts.values(), *trainer.control.counts.values(
     assert result_in(text) == [[14, 2, 140, 20]] and "teson: `" not in text, text
 
 
+@pytest.mark.parametrize(
+    "step, status, words", [(2, 0, "may not find its batch"), (3, 1, "between microbatches")]
+)
+def test_a_change_of_the_accumulation_steps_is_named(case, step, status, words):
+    """After three steps of two batches, the next multiple of four lies within a step."""
+    code = f"if self.calls == {step}: args.gradient_accumulation_steps = 4"
+    (case.folder / "a.py").write_text(CALLBACK.format(code).replace("step_begin", "step_end"))
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, status=status).text()
+    assert "`args.gradient_accumulation_steps` has changed from 2 to 4" in text, text
+    assert words in text, text
+
+
+@pytest.mark.cold
+def test_keys_that_are_addresses_survive_restarts(case):
+    code = """
+lazy, eager = {}, {id(each): 0 for each in model.parameters()}
+job.keep(state=(state := dict(counts=dict(eager), chosen={id(model.bias)})))
+for _ in job.steps(range(6)):
+    step()
+    for each in model.parameters():
+        for table in (lazy, eager, state["counts"]):
+            table[id(each)] = table.get(id(each), 0) + 1 + (id(each) in state["chosen"])
+print("RESULT", [list(table.values()) for table in (lazy, eager, state["counts"])])
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    for options in (["--steps=2"], ["--steps=4"], []):
+        text = launch(case, "run", ["a.py"], options=options).text()
+    assert result_in(text) == [[[6, 12]] * 3] and "teson: `" not in text, text
+
+
 def test_a_scheduler_that_a_callback_replaces_is_named_and_fails_the_witness(case):
     code = """if self.calls == 2:
             trainer.lr_scheduler = transformers.get_scheduler("cosine", trainer.optimizer, 3, 6)"""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 from teson.launch import NamedObjects, StateDict
 from teson.launch.data.batch_makers import find_batch_makers
 from teson.launch.data.sources import DataSources, Progress
+from teson.launch.state.addresses import load_addresses, save_addresses
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
@@ -140,6 +141,7 @@ class Surroundings:
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
             "bindings": find_bindings(self.census, self._found.kept_objects()),
+            "addresses": save_addresses(self.census),
             "offsets": save_offsets(self.census),
             "batch_makers": vars(find_batch_makers(self.census, self._scopes[-1].began_at)),
             "hooks": sorted(backward_hooks(self._registry)),
@@ -153,9 +155,13 @@ class Surroundings:
         self.sources.seek(saved["sources"])
         self.findings.rules, _ = saved.get("effects", ({}, {}))
 
-    def loading(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def loading(self) -> Iterator[None]:
         """Surrounds the load of the kept state, and the `load` that follows it."""
-        return rebinding(self.census, self._goal.get("bindings", []))
+        saved = self._goal
+        with rebinding(self.census, saved.get("bindings", [])):
+            yield
+        load_addresses(self.census, saved.get("addresses", []))
 
     def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores what the census had found. Names what differs, and the sources that `failed`."""

@@ -56,6 +56,7 @@ class TrainerRun(UncomparedState):
         self.saved: Any = None  # what this worker will load when it has reached its place
         self.steps: Any = None  # the job's loop, which advances once for each optimizer step
         self.epoch = self.batches = 0  # before the running step
+        self.accumulation_steps = 0  # with which the training has begun
         self.epoch_random: randomness.State = ()
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
         self._dataset: SeededDataset | None = None
@@ -111,6 +112,7 @@ class TrainerRun(UncomparedState):
         if _NAME in self._names:
             return
         self.keep_modules()  # model_init and callbacks may have made some by now
+        self.accumulation_steps = trainer.args.gradient_accumulation_steps
         # A later training's data may depend on an earlier training, which a restart skips.
         if self.saved or current.runner().workers.step == 0:
             for _, owner in self.owners():

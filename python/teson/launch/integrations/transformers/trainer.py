@@ -156,7 +156,27 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             losses = self._teson_divide(RoundKind.accumulate, compute, batches)
             run.losses = collections.deque(mirrored(losses))
             gradient_state._set_sync_gradients(syncs)
+        self._teson_check_accumulation()
         return run.losses.popleft()
+
+    def _teson_check_accumulation(self) -> None:
+        """Trainer counts an epoch's batches in multiples of its present accumulation steps."""
+        run = self._teson
+        present = self.args.gradient_accumulation_steps
+        if present == run.accumulation_steps:
+            return
+        name = "args.gradient_accumulation_steps"
+        change = f"has changed from {run.accumulation_steps} to {present} during training"
+        if self.accelerator.sync_gradients and len(run.losses) > 1:
+            raise Unsupported(
+                f"`{name}` {change}, so the Trainer would update the weights between microbatches "
+                "that have been computed together; keep it constant"
+            )
+        current.runner().workers.warn_once(
+            [name],
+            f"{change}, so a restart may not find its batch, and then fails. Call train() once "
+            "for each value, or use `teson torchrun`",
+        )
 
     def _teson_note_use(self, parameter: torch.Tensor, _: object, frame: FrameType) -> None:
         """Has the leader name a line that uses `.grad`, as adversarial training and SAM do."""

@@ -213,7 +213,10 @@ class SideEffects:
         if not self._is_alone:
             unshared = [place for place in staying if place not in setups]
             self._warn(list(orders), "got another order of keys on one worker only")
-            self._warn(unshared, "changed on one worker only, and cannot be shared with the others")
+            problem = "cannot be shared with the others"
+            if self.findings.has_threads:  # A callback's data still travels with its event.
+                problem = "may not reach the others, since a thread of the script may be using it"
+            self._warn(unshared, f"changed on one worker only, and {problem}")
         self.census.accept(changed, bool(self._is_thorough))
         for holder, key in setups:
             holder.changes[key] = Change.UNUSED

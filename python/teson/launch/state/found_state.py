@@ -238,13 +238,19 @@ class FoundState:
                 holder = self._census.find(path)
                 if within is not None and (holder not in inside or type(holder) is RandomGenerator):
                     continue
-                if path in found.hooks and found.hooks[path] == _hook_names(holder):
-                    continue  # The script has registered them again, with handles of its own.
                 if (packed, holder.get(key)) == (found.process, os.getpid()):
                     continue  # transformers' collators note which process has seeded them.
                 values.append((name, holder, key, unpacker.entry(holder, packed)))
             except KeyError:
                 failed.append(name)
+
+        # The script may have registered a table's hooks again, with handles of its own.
+        tables = {holder for _, holder, _, _ in values if holder.path() in found.hooks}
+        complete = {each for each in tables if _hook_names(each) == found.hooks[each.path()]}
+        for _, holder, _, value in values:
+            if holder in complete and callable(value) and value not in holder.recorded.values():
+                complete.remove(holder)
+        values = [each for each in values if each[1] not in complete]
 
         values.sort(key=lambda each: each[2] == ORDER)  # A dict needs all its entries first.
         for name, holder, key, value in values:

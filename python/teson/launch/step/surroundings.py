@@ -11,13 +11,13 @@ from typing import Any
 from teson.launch import NamedObjects, StateDict
 from teson.launch.data.batch_makers import find_batch_makers
 from teson.launch.data.sources import DataSources, Progress
-from teson.launch.state.addresses import load_addresses, save_addresses
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
 from teson.launch.state.holders import Change
+from teson.launch.state.identity.addresses import load_addresses, save_addresses
+from teson.launch.state.identity.rebinding import find_bindings, rebinding
 from teson.launch.state.offsets import load_offsets, save_offsets
-from teson.launch.state.rebinding import find_bindings, rebinding
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
 

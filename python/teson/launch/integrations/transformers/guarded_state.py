@@ -16,7 +16,7 @@ import torch
 from teson.launch import Refusal
 from teson.launch.state.attributes import is_helper
 from teson.launch.state.bulk import checksum_of
-from teson.launch.state.rebinding import copy_containers
+from teson.launch.state.identity.rebinding import copy_containers
 from teson.launch.state.values import ValueWriter, is_data, is_ordinary, leaves_of, restore
 
 _SENT_BYTES_MAX = 1 << 16  # of one attribute, since it may be sent in every step

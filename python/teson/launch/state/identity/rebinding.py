@@ -14,9 +14,9 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Optional
 
-from .census import Census
-from .holders import ORDER, WHOLE, Array, Change, Holder, Path
-from .values import leaves_of, memory_of, restore
+from teson.launch.state.census import Census
+from teson.launch.state.holders import ORDER, WHOLE, Array, Change, Holder, Path
+from teson.launch.state.values import leaves_of, memory_of, restore
 
 _CONTAINERS = (dict, list, set, collections.deque)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from .census import Census
-from .holders import MISSING, WHOLE, Path, Table
-from .values import leaves_of
+from teson.launch.state.census import Census
+from teson.launch.state.holders import MISSING, WHOLE, Path, Table
+from teson.launch.state.values import leaves_of
 
 # It has the path of a dict or set, and that of the object behind each address among its keys.
 Addresses = tuple[Path, dict[int, Path]]

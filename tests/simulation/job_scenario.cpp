@@ -63,7 +63,8 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
-  if (hits_controllers) {
+  if (!hits_controllers) coincidence_ = plan_coincidence(seed);
+  if (hits_controllers || coincidence_ != Coincidence::none) {
     if (is_scripted) script_.emplace(random_, config_, hosts_, /*is_brief=*/true);
     return;
   }
@@ -186,6 +187,7 @@ void JobScenario::run_controller() {
 
 void JobScenario::run_worker() {
   workers_.insert(scheduler_.process().number);
+  delay_latecomer();
   if (script_) return run_script_worker();
   const auto make_engine = [this](const job::Config&,
                                   std::size_t) -> Result<std::unique_ptr<train::Engine>> {

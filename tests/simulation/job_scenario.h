@@ -96,6 +96,15 @@ class JobScenario {
   /// Whoever runs the job has a controller and agents going.
   void keep_going();
 
+  // Some seeds have one of these instead of random strikes.
+  enum class Coincidence : std::uint8_t { none, late_survivor, two_followers };
+  Coincidence plan_coincidence(std::uint64_t seed);
+  void stage_coincidence();
+  /// Comes first in a worker.
+  void delay_latecomer() const;
+  void kill_members_as_latecomer_joins();
+  void kill_replicas_while_others_follow();
+
   // A large job.
   static constexpr int large_steps = 5;
   void enlarge(int replicas);
@@ -131,6 +140,8 @@ class JobScenario {
   std::set<int> workers_, lighthouses_;
   std::set<int> hanging_;  ///< workers whose next pass never ends
   Slowness slow_;
+  Coincidence coincidence_ = Coincidence::none;
+  bool holds_latecomer_ = true;
   std::set<int> sick_hosts_;
   /// They never heal. Their workers report an invalid start if this is true, and else crash.
   std::map<int, bool> broken_hosts_;

@@ -27,8 +27,6 @@ BUGS = {
     # The rules of epochs.
     "most votes are enough to commit": [
         ("teson/quorum/rules.cpp", "votes.size() != all", "2 * votes.size() <= all")],
-    "who was not there may carry the history on": [
-        ("teson/quorum/rules.cpp", "answer.status.active == parent.epoch &&\n         rank_of(parent, answer.member.id.instance) >= 0", "true")],
     "a lighthouse that starts again uses old epochs": [
         ("teson/quorum/record_store.cpp", "  ++next.term;\n", "")],
     "a record is not applied before its rank answers": [
@@ -92,6 +90,8 @@ SCRIPT_BUGS = {
         ("teson/train/script/round_log.cpp", "if (from == *source) return {};", "return {};")],
     "a learner counts the rounds from its boundary": [
         ("teson/train/script/rounds.cpp", "? 0 : log_.passed() + 1", "? 0 : 0")],
+    "who was not there may carry the history on": [
+        ("teson/quorum/rules.cpp", "answer.status.active == parent.epoch &&\n         rank_of(parent, answer.member.id.instance) >= 0", "true")],
     "a follower gets the snapshot that is meant for another": [
         ("teson/train/script/feed.cpp", "!std::exchange(reader.needs_snapshot, false)", "false")],
     "the log leaves out rounds without a gradient": [

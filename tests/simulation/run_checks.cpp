@@ -72,6 +72,8 @@ class Checks {
     if (!summary) return fault(summary.error().message);
     if (summary->status != "completed" || summary->steps != planned)
       fault(fmt::format("summary.json says: {} after step {}", summary->status, summary->steps));
+    if (expected_.loses_steps && summary->steps_lost == 0)
+      fault("steps were lost, but summary.json counts none");
   }
 
   void check_gaps_are_told() {

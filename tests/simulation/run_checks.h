@@ -19,6 +19,7 @@ struct Expected {
   bool all_work = true;
   bool all_are_heard = true;
   bool audits_pass = true;  ///< nobody miscomputes
+  bool loses_steps = false;  ///< so the summary must count some
   /// The causes of all failures, where they are known.
   std::optional<std::vector<std::string>> failures = std::vector<std::string>();
   bool replacements_fail = false;  ///< by a planted flaw, so that more failures may follow those

@@ -48,6 +48,10 @@ class ScriptedJob {
   };
   /// Those of a ScriptHost::Moment, chosen at random.
   const Visits& draw_moment() const { return visits_.at(random_.below(visits_.size())); }
+  /// How many workers have got a saved state.
+  int entries() const {
+    return visits_.at(static_cast<std::size_t>(ScriptHost::Moment::entry)).count;
+  }
 
   const ScriptCalls& calls() const { return calls_; }
   std::int64_t steps() const { return steps_; }

@@ -36,6 +36,7 @@ constexpr Duration disk_trouble_max = 2s;
 }  // namespace
 
 void JobScenario::disturb() {
+  if (coincidence_ != Coincidence::none) return stage_coincidence();
   if (random_.below(4) == 0) break_host(1);
   keep_going();
   if (miscomputing_) wait_for_verdict();

@@ -183,12 +183,62 @@ def test_a_successor_has_what_a_callback_changes_under_a_guard(case):
     code = """if state.is_world_process_zero:
             self.history[self.calls // 6].append(self.calls)
             self.meter.total += self.calls
-            self.large.append(0.5)"""
+            self.large = [self.calls] * 20000"""
     (case.folder / "a.py").write_text(CALLBACK.format(code))
     kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
     assert result_in(text) == [[8, 36, [1, 2, 3, 4, 5], [6, 7, 8]]], text
     assert "`Monitor.large` has changed only on an earlier main process" in text, text
+
+
+def test_all_workers_train_with_the_settings_that_a_guard_changes(case):
+    (case.folder / "a.py").write_text("""
+import tiny_trainer, transformers
+offset, seen = 0, []
+class Anneal(transformers.TrainerCallback):
+    def on_epoch_begin(self, args, state, control, **_):
+        global offset
+        if state.is_world_process_zero:
+            offset = 100
+    def on_step_end(self, args, state, control, **_):
+        if state.is_world_process_zero:
+            args.alpha += 1
+            args.is_on = args.alpha != 3
+            trainer.function = lambda: 0
+trainer = tiny_trainer.make([Anneal()], gradient_accumulation_steps=2, save_steps=99)
+args = trainer.args
+args.alpha, args.is_on = 0, True
+trainer.model.register_forward_hook(lambda *_: seen.append(offset + args.alpha * args.is_on))
+trainer.train()
+print("RESULT", seen)
+""")
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, replicas=2, sets=WAITING).text()
+    assert result_in(text) == [[100 + n for n in (0, 1, 2, 0, 4, 5, 6, 7) for _ in "ab"]], text
+    assert text.count("`trainer.function` has changed only on the main process") == 1, text
+
+
+@pytest.mark.forks("torch")
+def test_meters_that_come_to_share_their_sums(case):
+    """torchmetrics joins metrics with equal states after their first update."""
+    code = """
+class Meters:
+    def __init__(self): self.a, self.b, self.are_joined = torch.zeros(()), torch.zeros(()), False
+    def update(self, value):
+        self.b += value
+        if not self.are_joined:
+            self.a += value
+            self.a, self.are_joined = self.b, True
+meters = Meters()
+for n in job.steps(range(1, 13)):
+    step()
+    if n % 4 == 0:
+        job.map(meters.update, [n, n + 1])
+        job.once(lambda: print("RESULT", [meters.a.item(), meters.b.item()]))
+        meters.a = meters.b = torch.zeros(())
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    text = launch(case, "run", ["a.py"], replicas=2).text()
+    assert result_in(text) == [[9, 9], [17, 17], [25, 25]], text
 
 
 def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case):
@@ -201,7 +251,7 @@ def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case):
     kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
     assert (case.folder / "log").read_text().split() == list("12345678"), text
-    assert "`Monitor.history` has changed only on an earlier main process" in text, text
+    assert "`Monitor.history[0]` has changed only on an earlier main process" in text, text
 
 
 def test_sums_that_a_script_adds_to_the_trainers_state_and_control(case):

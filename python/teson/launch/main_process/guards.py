@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Callable
 
 from teson.launch import ProcessRole
 from teson.launch.runtime import notes, process
@@ -45,7 +45,7 @@ _REPEATED_LATER = (
     "run it too after a rollback. If the run fails instead, start it again"
 )
 _answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
-answered = 0  # how many guards have got such an answer
+_listeners: list[Callable[[], None]] = []  # They hear of each such answer.
 _between_barriers: list[ExitStack] = []
 _warned: set[tuple[str, str]] = set()
 _was_noted = functools.cache(os.path.exists)  # A loop must not ask the file system in every step.
@@ -148,13 +148,23 @@ def answering(is_main: bool | None) -> Iterator[None]:
         _answers.pop()
 
 
+@contextmanager
+def announcing(listener: Callable[[], None]) -> Iterator[None]:
+    """Calls `listener` before a guard gets a fixed answer."""
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        _listeners.pop()
+
+
 def _is_main(frame: FrameType, per_host: bool) -> bool:
     """Answers the guard that `frame` is evaluating, and enters its block. This may wait."""
     if is_adapted(frame):
         return True
     if _answers and _answers[-1] is not None:
-        global answered
-        answered += 1
+        if _listeners and process.is_main_thread():
+            _listeners[-1]()
         return _answers[-1]
     if not process.is_main_thread():
         return True

@@ -28,7 +28,7 @@ _KEPT_OTHERWISE = (
 Attributes = dict[str, tuple[str, Any]]  # "data", "state", "helper" or "object", with a value
 
 
-def is_helper(value: object) -> bool:
+def _is_helper(value: object) -> bool:
     """Whether it is an object of the script's own, whose attributes are saved in turn."""
     if isinstance(value, _KEPT_OTHERWISE) or not is_user_object(value):
         return False
@@ -58,7 +58,7 @@ def attributes_of(
             found[name] = "data", value
         elif isinstance(value, GENERATORS) or hasattr(type(value), "load_state_dict"):
             found[name] = "state", state_of(value)
-        elif depth < _DEPTH_MAX and is_helper(value):
+        elif depth < _DEPTH_MAX and _is_helper(value):
             found[name] = "helper", attributes_of(value, is_rebuilt, depth + 1)
     return found
 

@@ -325,6 +325,10 @@ class SideEffects:
                         self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
                 except KeyError:
                     dropped.append(".".join(map(str, (*path, key))))
+        # An object that the items also replace says nothing of the next one at its path.
+        for holder, key in self._labels:
+            if (holder.parent, holder.key) in self._labels and not _is_trl_sum(holder, key):
+                self._labels[holder, key] += ("replaced",)
         incomplete = {holder.owner() for holder, _ in self._dropped}
         for place in list(self._by_item):  # The length of a module's table goes with the table.
             if _is_of_module(place) and place[0].owner() in incomplete:
@@ -363,11 +367,15 @@ class SideEffects:
             results = list(options(place).values())
             return not all(_agree(place, results[0], other) for other in results)
 
+        # The first round of a kind may set things up, so the second has a trial too.
+        is_first = self.kind.name not in self.findings.next_trials
+        next_trial = 0 if is_first else _TRIAL_SPACING * (self.workers.step - 1)
         merged: Values = {}
         for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}):
             wants_trial = bool(doubtful) and (is_due or any(map(is_open, by_place)))
             if not observe or not any(self.workers.of_shards(wants_trial)):
                 break
+            self.findings.next_trials[self.kind.name] = next_trial
             observed = self._hold_trial(observe, count, doubtful)
             for place in by_place.keys() & doubtful:
                 right = observed.get(place, _old(place))
@@ -404,7 +412,6 @@ class SideEffects:
     def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> Values:
         """Returns the changes that the first `count` items make when they run in order."""
         step = self.workers.step
-        self.findings.next_trials[self.kind.name] = _TRIAL_SPACING * (step - 1)
         with self._repeating():
             self._runs_in_order = True
             in_order = [observe(number) for number in range(count)]

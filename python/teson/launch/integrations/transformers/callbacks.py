@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import copy
 import os
+from contextlib import nullcontext
 from functools import partial
-from itertools import filterfalse
 from typing import Any, Callable
 
 from transformers.trainer_callback import (
@@ -87,7 +87,7 @@ class JobCallbackHandler(CallbackHandler):
     def _start(self) -> None:
         self.trackers = Trackers()
         self.unchanged_data = UnchangedData()  # of the trainer too
-        self._stale: set[str] = set()  # the attributes whose guarded changes this worker lacks
+        self._guarded = GuardedState()
         # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
         self.epoch_start: StateDict = {}
         self.entering: StateDict | None = None
@@ -120,29 +120,28 @@ class JobCallbackHandler(CallbackHandler):
         if event in _REPORTING:
             self._report(event, call, state, control, details)
             return control
-        is_shared = runner.workers.count > 1 and event not in _BEGINNING + _UNSYNCHRONIZED
-        guarded = GuardedState(filterfalse(is_tracker, callbacks) if is_shared else ())
-        answered = guards.answered
-        with runner.locally(event, replicated=True):
-            control = call(is_everywhere=True)
-        if event not in _UNSYNCHRONIZED:
-            self._follow_leader(control, guarded, has_guards=guards.answered > answered)
+        if event in _UNSYNCHRONIZED:
+            with runner.locally(event, replicated=True):
+                return call(is_everywhere=True)
+        is_shared = runner.workers.count > 1 and event not in _BEGINNING
+        with self._guarded.event():
+            with runner.locally(event, replicated=True):
+                with guards.announcing(self._guarded.on_guard) if is_shared else nullcontext():
+                    control = call(is_everywhere=True)
+            self._follow_leader(control)
         return control
 
-    def _follow_leader(
-        self, control: TrainerControl, guarded: GuardedState, has_guards: bool
-    ) -> None:
+    def _follow_leader(self, control: TrainerControl) -> None:
         """Takes the leader's decisions, since a callback may stop the training by its clock."""
         runner = current.runner()
-        own: list[Any] = [vars(control), self.trackers.runs]
-        if has_guards and runner.workers.leads and (changes := guarded.changes()):
-            own += changes, guarded.objects()  # Stored witnesses have hashed only the first two.
-        flags, self.trackers.runs, *extras = runner.from_leader(tuple(own))
+        offer = self._guarded.offer() if runner.workers.leads else ()
+        own: tuple[Any, ...] = vars(control), self.trackers.runs, *offer
+        flags, self.trackers.runs, *offered = runner.from_leader(own)
+        if offered:
+            self._guarded.take(*offered)
         restore(vars(control), flags)
-        if extras:
-            guarded.take(extras[0], extras[1], self._stale)
         runner.workers.warn_once(
-            sorted(self._stale),
+            sorted(self._guarded.stale),
             "has changed only on an earlier main process, and could not be shared, so this "
             "one has an older value. Change it outside the callback's guard, or in on_log",
         )

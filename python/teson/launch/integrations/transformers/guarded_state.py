@@ -1,104 +1,146 @@
 """Gives all workers what a callback has changed under `if state.is_world_process_zero`.
 
-Events such as `on_step_end` run everywhere, but their guards are true only on the leader. Its
-successor needs the counters and histories that it has kept there.
+Events such as `on_step_end` run everywhere, but their guards are true only on the leader. The
+others need a setting that it changes there, and its successor needs its counters and histories.
 """
 
 from __future__ import annotations
 
-import collections
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Hashable, Iterator
 from typing import Any, Optional
 
-import numpy
-import torch
+from transformers.trainer_callback import TrainerCallback
 
-from teson.launch import Refusal
-from teson.launch.state.attributes import is_helper
-from teson.launch.state.bulk import checksum_of
-from teson.launch.state.identity.rebinding import copy_containers
-from teson.launch.state.values import ValueWriter, is_data, is_ordinary, leaves_of, restore
+from teson.launch import current
+from teson.launch.state.census import Census, Place, listed, script_roots
+from teson.launch.state.holders import MISSING, WHOLE, Holder, Path
+from teson.launch.state.packing import NotData, Packed, Packer, TooLarge, Unpacker
+from teson.launch.state.values import leaves_of
+from teson.launch.step.rounds import is_power_of_two
 
-_SENT_BYTES_MAX = 1 << 16  # of one attribute, since it may be sent in every step
-_CONTAINERS = (dict, list, tuple, set, collections.deque)
-_DATA = (*_CONTAINERS, int, float, str, torch.Tensor, numpy.ndarray, numpy.generic)
+_SENT_BYTES_MAX = 1 << 20  # in one event, which may come in every step
+_UNSENT = ("unsent",)  # in the place of a packed value
 
-Place = tuple[str, str]  # the names of an object and of its attribute
-# Each has its new value and whether that has changed in place, or None if it cannot be sent.
-Changes = dict[Place, Optional[tuple[Any, bool]]]
+Address = tuple[Path, Hashable]  # a holder and its key
+Change = tuple[Address, Packed, Optional[str]]  # with its name, if the script's code may need it
 
 
 class GuardedState:
-    """The data in some callbacks and in their helper objects, from before one event."""
+    """Follows the changes from an event's first guard to its end."""
 
-    def __init__(self, callbacks: Iterable[object]) -> None:
-        self._variables: dict[str, dict[str, Any]] = {}  # of each object
-        for callback in callbacks:
-            name = type(callback).__name__
-            while name in self._variables:
-                name += "'"
-            self._variables[name] = getattr(callback, "__dict__", {})
-            for key, value in self._variables[name].items():
-                if is_helper(value):
-                    self._variables[f"{name}.{key}"] = vars(value)
-        self._before = self._data()
-        self._markers = {place: _marker(value) for place, value in self._before.items()}
+    def __init__(self) -> None:
+        self._census = Census(dict)
+        self._is_watching = False
+        self._events = 0  # that have had a guard
+        self._objects: set[Address] = set()  # made under a guard and not data, as an open file
+        self._named: set[str] = set()
+        self.stale: set[str] = set()  # the names of the leader's changes that this worker lacks
 
-    def _data(self) -> dict[Place, Any]:
-        """A flag is left out: it may say that the leader has set up what its successor lacks."""
-        return {
-            (name, key): value
-            for name, variables in self._variables.items()
-            for key, value in variables.items()
-            if isinstance(value, _DATA) and type(value) is not bool
-        }
+    @contextlib.contextmanager
+    def event(self) -> Iterator[None]:
+        """Surrounds an event and the round that follows it."""
+        runner = current.runner()
+        self._census = runner.script.surroundings.census
+        self._is_watching = False
+        if self._census.holders:
+            yield
+            return
+        # The loop over steps has not begun, or is over.
+        self._census = Census(script_roots(runner.registry).copy, runner.registry)
+        with contextlib.closing(self._census):
+            yield
+        self._census = Census(dict)
 
-    def changes(self) -> Changes:
-        """Returns what the event has changed on this worker."""
-        return {
-            place: (value, value is self._before.get(place)) if _is_small(value) else None
-            for place, value in self._data().items()
-            if _marker(value) != self._markers.get(place)
-        }
+    def on_guard(self) -> None:
+        """All workers have run the same code up to the first guard, and may differ from here."""
+        if self._is_watching:
+            return
+        self._is_watching = True
+        self._events += 1
+        if self._census.holders:  # An update would make the callback's frame a root.
+            self._census.accept(self._changed(), is_power_of_two(self._events))
+        else:
+            self._census.update()
 
-    def objects(self) -> list[Place]:
-        """Returns the attributes that hold something else, such as an open file."""
-        return [
-            (name, key)
-            for name, variables in self._variables.items()
-            for key, value in variables.items()
-            if value is not None and not isinstance(value, _DATA)
-        ]
+    def _changed(self) -> list[Holder]:
+        return self._census.changed(is_thorough=is_power_of_two(self._events))
 
-    def take(self, leaders: Changes, objects: list[Place], stale: set[str]) -> None:
-        """Makes the changes that this worker has not made itself, or adds them to the `stale`.
+    def _differences(self) -> dict[Place, Any]:
+        changed = self._changed() if self._is_watching else []
+        return {(each, key): new for each in changed for key, new in each.differences().items()}
+
+    def offer(self) -> tuple[list[Change], list[Address]] | tuple[()]:
+        """On the leader: returns the arguments for the others' `take`, if anything has changed."""
+        packer = Packer(self._census, _SENT_BYTES_MAX, is_shared=lambda _: True)
+        changes: list[Change] = []
+        for (holder, key), value in self._differences().items():
+            address = holder.path(), key
+            # Such a flag may say that the leader has set up what its successor lacks.
+            if type(value) is bool and (holder.is_namespace or _is_in_callback(holder)):
+                continue
+            is_needed = holder.is_scripts_own() or _is_in_callback(holder)
+            if leaves_of(address):  # No other worker can follow a path with objects as keys.
+                changes.append((((None,), None), _UNSENT, holder.name(key) if is_needed else None))
+                continue
+            try:
+                packed = packer.entry(holder, key, value)
+            except TooLarge:
+                packed = _UNSENT
+                is_needed = True
+            except NotData as error:
+                self._objects.add(address)
+                packed = _UNSENT
+                is_needed = not error.is_harmless
+            changes.append((address, packed, holder.name(key) if is_needed else None))
+        return (changes, sorted(self._objects, key=repr)) if changes else ()
+
+    def take(self, changes: list[Change], objects: list[Address]) -> None:
+        """Makes the leader's changes that this worker has not made itself, or notes them as stale.
 
         If it lacks one of the leader's `objects`, the data beside that may say that it exists."""
-        incomplete = {name for name, _ in set(objects).difference(self.objects())}
-        for name, key in leaders.keys() - self.changes().keys():
-            change = leaders[name, key]
-            if change is None or name in incomplete or name not in self._variables:
-                stale.add(f"{name}.{key}")
-                continue
-            stale.discard(f"{name}.{key}")
-            value, is_in_place = change
-            present = self._variables[name].get(key)
-            target = present if is_in_place else copy_containers(present)
-            self._variables[name][key] = restore(target, value)
+        self.on_guard()
+        own = self._differences()
+        own_names = {holder.name(key) for holder, key in own}
+        incomplete = set(self._scopes_without(objects))
+        unpacker = Unpacker(self._census)
+        values: dict[Place, Any] = {}
+        for (path, key), packed, name in changes:
+            holder = None
+            with contextlib.suppress(KeyError):
+                holder = self._census.find(path)
+                if (holder, key) in own:
+                    continue
+                if packed != _UNSENT and holder.scope() not in incomplete:
+                    values[holder, key] = unpacker.entry(holder, packed)
+                    if name and key != WHOLE:  # An append does not make up for an earlier one.
+                        self.stale.discard(name)
+                    continue
+            if name and name not in own_names:
+                self._miss(name, is_urgent=holder is not None and not _is_in_callback(holder))
+        for (holder, key), value in values.items():
+            holder.assign(key, value)
+
+    def _scopes_without(self, objects: list[Address]) -> Iterator[Holder | None]:
+        for path, key in objects:
+            with contextlib.suppress(KeyError):
+                holder = self._census.find(path)
+                present = holder.differences().get(key, holder.get(key))
+                if present is None or present is MISSING:
+                    yield holder.scope()
+
+    def _miss(self, name: str, is_urgent: bool) -> None:
+        """A callback's own data matters once this worker leads. A microbatch may read any other."""
+        if not is_urgent:
+            self.stale.add(name)
+        elif name not in self._named:
+            self._named.add(name)
+            current.runner().workers.warn(
+                f"{listed([name])} has changed only on the main process, and cannot be shared. If "
+                "the training depends on it, change it outside the callback's guard"
+            )
 
 
-def _marker(value: Any) -> object:
-    """Of a large value, only a replacement or another length is noticed."""
-    is_large = isinstance(value, numpy.ndarray) and value.nbytes > _SENT_BYTES_MAX
-    checksum = not is_large and checksum_of(value, _SENT_BYTES_MAX)
-    return checksum or (id(value), isinstance(value, _CONTAINERS) and len(value))
-
-
-def _is_small(value: object) -> bool:
-    if not (checksum_of(value, _SENT_BYTES_MAX) and is_data(value)):
-        return False
-    try:
-        tensors = [each for each in leaves_of(value) if isinstance(each, torch.Tensor)]
-        return all(map(is_ordinary, tensors)) and ValueWriter(value, "").size <= _SENT_BYTES_MAX
-    except Refusal:  # A set or a key holds an object.
-        return False
+def _is_in_callback(holder: Holder) -> bool:
+    owners = (holder, *(parent for parent, _ in holder.lineage()))
+    return any(isinstance(each.value, TrainerCallback) for each in owners)

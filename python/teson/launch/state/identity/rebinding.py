@@ -70,7 +70,7 @@ def rebinding(census: Census, bindings: list[Binding]) -> Iterator[None]:
                     originals[source] = census.find(origin)
                     holder.assign(key, originals[source].value)
                 elif isinstance(holder.get(key), _CONTAINERS):
-                    holder.assign(key, copy_containers(holder.get(key)))
+                    holder.assign(key, _copy_containers(holder.get(key)))
     yield
 
     # The load may have given each entry an object of its own.
@@ -93,7 +93,7 @@ def rebinding(census: Census, bindings: list[Binding]) -> Iterator[None]:
         holder.changes[key] = Change.STATE
 
 
-def copy_containers(value: Any) -> Any:
+def _copy_containers(value: Any) -> Any:
     """Copies nested containers with their classes, which a checkpoint does not hold."""
     if not isinstance(value, _CONTAINERS):
         return value
@@ -101,5 +101,5 @@ def copy_containers(value: Any) -> Any:
     if isinstance(value, set):
         return copied
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        copied[key] = copy_containers(item)
+        copied[key] = _copy_containers(item)
     return copied

@@ -120,6 +120,14 @@ def test_a_change_that_the_others_miss_in_a_loop_is_named_and_then_repeated(case
     assert ledger.read_text().splitlines()[-1] == weights
 
 
+def test_a_method_that_is_only_named_like_a_loggers_is_observed(case):
+    script = write_script(case, USUAL, in_loop="log.info")
+    (case.folder / "a.py").write_text("import helpers as log" + script)
+    (case.folder / "helpers.py").write_text(HELPERS + "def info(module): double()")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=[*WAITING, "cluster.audit_cost=0"]).text()
+    assert "is skipped by the other workers, but it changes `log.factor`" in text, text
+
+
 def test_a_block_that_first_acts_at_its_third_visit_is_repeated(case):
     (case.folder / "helpers.py").write_text(HELPERS)
     (case.folder / "a.py").write_text("""

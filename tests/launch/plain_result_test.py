@@ -163,6 +163,32 @@ for epoch in job.steps(range(2)):
     assert (case.folder / "log").read_text().split() == ["header", "0", "1"]
 
 
+@pytest.mark.forks("torch")
+@pytest.mark.parametrize("layout", ["--replicas=2", "--shards=2"])
+def test_exactly_the_files_with_repeated_lines_are_named(case, layout):
+    code = """
+import os
+def append(name, text="line\\n"):
+    with open(name, "a") as file:
+        file.write(text)
+held, held_guarded = open("held.log", "a"), open("held_guarded.log", "a")
+for n in job.steps(range(4)):
+    step()
+    append("reopened.log"), append("touched.log", ""), print("line", file=held)
+    job.once(lambda: append("once.log"))
+    job.map(append, ["first.log", "second.log"])
+    if int(os.environ.get("RANK", 0)) == 0:
+        append("guarded.log"), print("line", file=held_guarded)
+append("last.log")
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    text = launch(case, "run", ["a.py"], replicas=None, options=[layout]).text()
+    named = re.findall(r"every worker appends to '.*/(\w+).log'", text)
+    assert sorted(named) == ["held", "last", "reopened"], text
+    for name in ("once", "guarded", "held_guarded"):
+        assert (case.folder / f"{name}.log").read_text() == "line\n" * 4, name
+
+
 CALLBACK = """
 import collections, types, tiny_trainer, transformers
 class Monitor(transformers.TrainerCallback):
@@ -239,6 +265,13 @@ for n in job.steps(range(1, 13)):
     (case.folder / "a.py").write_text(LOOP + code)
     text = launch(case, "run", ["a.py"], replicas=2).text()
     assert result_in(text) == [[9, 9], [17, 17], [25, 25]], text
+
+
+def test_a_callback_that_expects_to_run_between_microbatches_is_named(case):
+    script = CALLBACK.format("").replace("on_step_begin", "on_substep_end")
+    (case.folder / "a.py").write_text(script)
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS).text()
+    assert text.count("`Monitor.on_substep_end` is called only after all") == 1, text
 
 
 def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case):

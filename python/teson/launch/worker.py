@@ -114,6 +114,7 @@ def main() -> None:
         else:
             worker.results = Results(worker.settings["run_dir"], not worker.is_first_try)
             file_events.listen(undo_log.note)
+            file_events.listen(worker.appends.note)
         command = worker.settings["script.command"] = _command(worker)
         if process.CHECKED_EPOCH_STEPS:  # for reference.py
             Path(worker.settings["run_dir"], "settings.json").write_text(

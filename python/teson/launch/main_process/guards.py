@@ -37,7 +37,7 @@ _TRUE_EVERYWHERE = (
     "is true on every worker, since {}; give what must happen only once a guard of its own"
 )
 _NOT_REPEATED = (
-    "is in a loop, where the other workers skip it, but {}; if training depends on that, "
+    "is skipped by the other workers, but {}; if training depends on that, "
     "move the change out of the guard"
 )
 _REPEATED_LATER = (
@@ -239,7 +239,7 @@ def _enter(
         from .watching import BlockWatch
 
         # In a loop, a single worker has no use for the observation.
-        is_watched = others_wait or (runner.workers.count > 1 and block.kind == Kind.WRITES)
+        is_watched = others_wait or (runner.workers.count > 1 and _may_change_state(frame, block))
         watch = BlockWatch(runner, frame, block.tests, note, on_change if is_watched else None)
         stack.enter_context(watch)
     if runner and others_wait:
@@ -247,6 +247,13 @@ def _enter(
     stack.enter_context(answering(is_main or is_repeated))
     _close_after(frame, block, stack, watch)
     return is_main or is_repeated
+
+
+def _may_change_state(frame: FrameType, block: GuardedBlock) -> bool:
+    """In the user's code, a method that is named like a logger's may do anything."""
+    if block.kind != Kind.LOGS:
+        return True
+    return is_user_file(frame.f_code.co_filename) and set(block.calls) != {"print"}
 
 
 def _close_after(

@@ -23,6 +23,7 @@ from teson.launch import Refusal, Unsupported
 from teson.replay import replayed_step
 
 from . import native
+from .appends import Appends
 from .call_site import is_internal
 from .output import Output
 from .results import Results
@@ -50,6 +51,7 @@ class Process:
         self.may_not_fit = False  # no step has run beside the optimizer's state yet
         self.output = Output(self.library)
         self.results: Results | None = None  # A replay has none.
+        self.appends = Appends()
         self.started = time.time()
         self.leader_listeners: list[Callable[[bool], None]] = []  # told whether this one leads
         self.end_listeners: set[Callable[[], None]] = set()  # called when all have ended the script

@@ -205,7 +205,8 @@ class Table(Holder):
 
     def has_changed(self, is_thorough: bool) -> bool:
         size = dict.__len__(self.value)
-        if size > LONG and not is_thorough and not self.changes:
+        # Most of a model's dicts are empty.
+        if not size or (size > LONG and not is_thorough and not self.changes):
             return size != len(self.recorded)
         base = self._base()
         has_values = are_identical(base.values(self.value), self.recorded.values())

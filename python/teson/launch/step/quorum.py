@@ -153,6 +153,7 @@ class Quorum(Workers):
         if self.leads:
             self._flush_warnings(speaks=True)
         self._logs.flush(self._is_repeated)
+        self._name_appends()
         self._library.teson_script_boundary()
         self._lent = []
         self._refresh_status()
@@ -210,6 +211,7 @@ class Quorum(Workers):
         """Passes a round to the native side, which calls the `on_` methods below, and deals with
         lost peers before it returns."""
         self._logs.flush(self._is_repeated)
+        self._name_appends()
         self._round = round_
         count = len(round_.items)
         left = round_.steps_left
@@ -239,6 +241,7 @@ class Quorum(Workers):
     def end(self) -> None:
         """Waits until all workers have ended the script, and exits the process."""
         self._barrier()
+        self._name_appends()
         self._has_ended = True
         self._library.teson_script_end(_claims({"call": "the end of the script"}))
 
@@ -251,6 +254,7 @@ class Quorum(Workers):
     def repeating(self) -> Iterator[None]:
         with self._process.output.item(is_audit=True):
             yield
+        self._process.appends.end_stretch()
         self._barrier()
 
     def report_validation_loss(self, loss: float) -> None:
@@ -332,6 +336,7 @@ class Quorum(Workers):
         with self._process.output.item(given.is_audit):
             result = self._round.compute(item)
         self._logs.flush(self._is_repeated)
+        self._process.appends.end_stretch()  # No other worker has run this item.
         if gradient:
             self._memory.end_pass()
         return result
@@ -340,6 +345,22 @@ class Quorum(Workers):
     def _is_repeated(self) -> bool:
         """Whether the leader has taken this step already, or a later session will take it again."""
         return self._process.is_following or self.rehearses
+
+    def _name_appends(self) -> None:
+        """Guards are false on all but the leader, so what the others append is there twice."""
+        paths = self._process.appends.end_stretch()
+        if self.leads or not self.has_leader:
+            return
+        for path in set(paths) - self._named:
+            self._named.add(path)
+            notes.agree(("appends", path), partial(self._warn_of_appends, path))
+
+    def _warn_of_appends(self, path: str) -> None:
+        with self._process.output.aside():
+            super().warn(
+                f"every worker appends to {path!r}, as under torchrun, so its lines repeat. "
+                "Write to it only on the main process (docs/launch_main_process.md)"
+            )
 
     def _align_logs(self) -> None:
         for name in set(self._logs.align()) - self._named:

@@ -26,7 +26,7 @@ from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects
 
 _EDITS_SHOWN = 5
-_TIME_SHARE = 0.001  # of the run, for looking at unsaved variables
+_TIME_SHARE = 0.0002  # of the run, for looking at unsaved variables between saves
 
 
 class Surroundings:

@@ -29,6 +29,7 @@ from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
+from teson.launch.state.variables import is_user_object
 
 from .guarded_state import GuardedState
 from .trackers import Trackers, is_tracker
@@ -120,6 +121,13 @@ class JobCallbackHandler(CallbackHandler):
         if event in _REPORTING:
             self._report(event, call, state, control, details)
             return control
+        if event == "on_substep_end":
+            runner.workers.warn_once(
+                [f"{type(each).__name__}.{event}" for each in filter(is_user_object, callbacks)],
+                "is called only after all microbatches of a step. It sees their whole gradient "
+                "and their last changes, and they do not see its own. If that matters, use "
+                "`teson torchrun`",
+            )
         if event in _UNSYNCHRONIZED:
             with runner.locally(event, replicated=True):
                 return call(is_everywhere=True)

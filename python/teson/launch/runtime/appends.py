@@ -1,0 +1,69 @@
+"""Finds the files to which a script appends without a guard, and so once for each worker.
+
+The extra lines are not dropped, since a script may read them back before the leader has written.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sys
+import traceback
+from contextlib import suppress
+
+from teson.common.file_events import Change, FileEvent
+
+from .call_site import is_user_file
+
+# These open files for their callers.
+_OPENERS = frozenset("teson codecs gzip logging pathlib jsonlines numpy pandas".split())
+
+
+class Appends:
+    """Divides a worker's time into stretches, and tells what it has appended in each."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[str, int] = {}  # of the files opened in this stretch, before that
+        self._offsets: dict[tuple[int, str], int] = {}  # of those still open, with descriptors
+
+    def note(self, event: FileEvent) -> None:
+        if event.change == Change.AMEND and _is_scripts_call():
+            self._sizes.setdefault(event.path, _size_of(event.path))
+
+    def end_stretch(self) -> list[str]:
+        """Returns the paths that have grown since the last call."""
+        opened = self._sizes
+        self._sizes = {}
+        grown = []
+        for (descriptor, path), earlier in list(self._offsets.items()):
+            del self._offsets[descriptor, path]
+            if self._follow(descriptor, path) > earlier:
+                grown.append(path)
+
+        # An open file may grow by the leader's guarded writes, so only its own offset counts.
+        for descriptor in map(int, os.listdir("/proc/self/fd") if opened else ()):
+            path = os.path.realpath(f"/proc/self/fd/{descriptor}")
+            if opened.pop(path, None) is not None:
+                self._follow(descriptor, path)
+        return grown + [path for path, size in opened.items() if _size_of(path) > size]
+
+    def _follow(self, descriptor: int, path: str) -> int:
+        """Records and returns the offset, or returns 0 if the file is no longer appended to."""
+        with suppress(OSError):
+            is_appending = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
+            if is_appending and os.readlink(f"/proc/self/fd/{descriptor}") == path:
+                self._offsets[descriptor, path] = os.lseek(descriptor, 0, os.SEEK_CUR)
+        return self._offsets.get((descriptor, path), 0)
+
+
+def _is_scripts_call() -> bool:
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _OPENERS:
+            return is_user_file(frame.f_code.co_filename)
+    return False
+
+
+def _size_of(path: str) -> int:
+    with suppress(OSError):
+        return os.path.getsize(path)
+    return 0

@@ -183,7 +183,7 @@ append("last.log")
 """
     (case.folder / "a.py").write_text(LOOP + code)
     text = launch(case, "run", ["a.py"], replicas=None, options=[layout]).text()
-    named = re.findall(r"every worker appends to '.*/(\w+).log'", text)
+    named = re.findall(r"the code that appends to '.*/(\w+).log'", text)
     assert sorted(named) == ["held", "last", "reopened"], text
     for name in ("once", "guarded", "held_guarded"):
         assert (case.folder / f"{name}.log").read_text() == "line\n" * 4, name
@@ -220,27 +220,38 @@ def test_a_successor_has_what_a_callback_changes_under_a_guard(case):
 def test_all_workers_train_with_the_settings_that_a_guard_changes(case):
     (case.folder / "a.py").write_text("""
 import tiny_trainer, transformers
-offset, seen = 0, []
+offset, seen, steps, is_late = 0, [], [], False
 class Anneal(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if is_late and state.is_world_process_zero:  # Only the leader comes to this guard.
+            pass
+        steps.append(state.global_step)
     def on_epoch_begin(self, args, state, control, **_):
         global offset
         if state.is_world_process_zero:
             offset = 100
     def on_step_end(self, args, state, control, **_):
+        global is_late
         if state.is_world_process_zero:
             args.alpha += 1
             args.is_on = args.alpha != 3
-            trainer.function = lambda: 0
+            args.table[5] = 1000 * (state.global_step >= 4)
+            args.rate += 4
+            is_late = True
+        args.rate /= 2
 trainer = tiny_trainer.make([Anneal()], gradient_accumulation_steps=2, save_steps=99)
 args = trainer.args
-args.alpha, args.is_on = 0, True
-trainer.model.register_forward_hook(lambda *_: seen.append(offset + args.alpha * args.is_on))
+args.alpha, args.is_on, args.table, args.rate = 0, True, [0] * 100, 8.0
+def note(*_):
+    seen.append([offset + args.alpha * args.is_on, args.table[5], args.rate, len(steps)])
+trainer.model.register_forward_hook(note)
 trainer.train()
 print("RESULT", seen)
 """)
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, replicas=2, sets=WAITING).text()
-    assert result_in(text) == [[100 + n for n in (0, 1, 2, 0, 4, 5, 6, 7) for _ in "ab"]], text
-    assert text.count("`trainer.function` has changed only on the main process") == 1, text
+    expected = [[100 + n * (n != 3), 1000 * (n >= 4), 4 + 4 / 2**n, n + 1] for n in range(8)]
+    assert result_in(text) == [[each for each in expected for _ in "ab"]], text
+    assert re.findall("teson: `(.*?)` has changed only", text) == ["is_late"], text
 
 
 @pytest.mark.forks("torch")
@@ -274,17 +285,18 @@ def test_a_callback_that_expects_to_run_between_microbatches_is_named(case):
     assert text.count("`Monitor.on_substep_end` is called only after all") == 1, text
 
 
-def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case):
-    code = """if state.is_world_process_zero:
-            if not self.history:
+@pytest.mark.parametrize("history", ["self.history", "history"])
+def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case, history):
+    code = f"""if state.is_world_process_zero:
+            if not {history}:
                 self.file = open("log", "a", buffering=1)
-            self.history[0].append(0)
+            {history}[self.calls] = 0
             print(self.calls, file=self.file)"""
-    (case.folder / "a.py").write_text(CALLBACK.format(code))
+    (case.folder / "a.py").write_text("history = {}" + CALLBACK.format(code))
     kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
     assert (case.folder / "log").read_text().split() == list("12345678"), text
-    assert "`Monitor.history[0]` has changed only on an earlier main process" in text, text
+    assert f"`{history.replace('self', 'Monitor')}` has changed only on" in text, text
 
 
 def test_sums_that_a_script_adds_to_the_trainers_state_and_control(case):

@@ -42,9 +42,10 @@ class Appends:
 
         # An open file may grow by the leader's guarded writes, so only its own offset counts.
         for descriptor in map(int, os.listdir("/proc/self/fd") if opened else ()):
-            path = os.path.realpath(f"/proc/self/fd/{descriptor}")
-            if opened.pop(path, None) is not None:
-                self._follow(descriptor, path)
+            with suppress(OSError):  # It has been closed meanwhile.
+                path = os.readlink(f"/proc/self/fd/{descriptor}")
+                if opened.pop(path, None) is not None:
+                    self._follow(descriptor, path)
         return grown + [path for path, size in opened.items() if _size_of(path) > size]
 
     def _follow(self, descriptor: int, path: str) -> int:

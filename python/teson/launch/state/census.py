@@ -15,6 +15,7 @@ from collections.abc import Collection, Hashable, Iterable, Iterator
 from types import FrameType
 from typing import Any, Callable
 
+import numpy
 import torch
 
 from teson.launch import NamedObjects
@@ -90,6 +91,15 @@ class Census:
             self._idle_values = self._read_idle()
         holders = self.holders if is_thorough else self._awake
         return [each for each in holders.values() if each.has_changed(is_thorough)]
+
+    def changed_inside(self, entries_max: int) -> list[Holder]:
+        """Compares the long containers and NumPy arrays of up to so many entries thoroughly."""
+        found = []
+        for holder in self._awake.values():
+            size = holder.value.size if type(holder.value) is numpy.ndarray else holder.size()
+            if LONG < size <= entries_max and holder.has_changed(is_thorough=True):
+                found.append(holder)
+        return found
 
     def _read_idle(self) -> list[object]:
         return list(itertools.chain.from_iterable(filter(None, self._idle.values())))

@@ -35,6 +35,8 @@ from .rounds import Claims, Item, LaneBuffer, Round, Script, T, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
 
+_APPENDS_NAMED = 8
+
 
 def _claims(claims: Claims) -> bytes:
     """Returns them as lines of a name, a tab and a value."""
@@ -73,6 +75,7 @@ class Quorum(Workers):
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
         self._logs = OpenLogs()
+        self._appended: set[str] = set()  # the files that have been named for it
         self._is_gpu = self.device.type == "cuda"
         host_bytes = self._library.teson_script_host_memory() // min(self.count, 8)
         self._memory = gpu_memory.LaneMemory(self, host_bytes)
@@ -351,14 +354,16 @@ class Quorum(Workers):
         paths = self._process.appends.end_stretch()
         if self.leads or not self.has_leader:
             return
-        for path in set(paths) - self._named:
-            self._named.add(path)
-            notes.agree(("appends", path), partial(self._warn_of_appends, path))
+        for path in set(paths) - self._appended:
+            if len(self._appended) < _APPENDS_NAMED:  # There may be a new file in every step.
+                self._appended.add(path)
+                notes.agree(("appends", path), partial(self._warn_of_appends, path))
 
     def _warn_of_appends(self, path: str) -> None:
         with self._process.output.aside():
             super().warn(
-                f"every worker appends to {path!r}, as under torchrun, so its lines repeat. "
+                f"every worker runs the code that appends to {path!r}, as under torchrun, so "
+                "each line is written several times. "
                 "Write to it only on the main process (docs/launch_main_process.md)"
             )
 

@@ -13,14 +13,16 @@ from typing import Any, Optional
 from transformers.trainer_callback import TrainerCallback
 
 from teson.launch import current
-from teson.launch.state.census import Census, Place, listed, script_roots
-from teson.launch.state.holders import MISSING, WHOLE, Holder, Path
+from teson.launch.state.census import Census, Place, runs_in_threads, script_roots
+from teson.launch.state.holders import MISSING, WHOLE, Elements, Holder, Path
 from teson.launch.state.packing import NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.values import leaves_of
 from teson.launch.step.rounds import is_power_of_two
 
 _SENT_BYTES_MAX = 1 << 20  # in one event, which may come in every step
+_COMPARED_ENTRIES_MAX = 1 << 14  # Longer containers are read in events 1, 2, 4 and so on.
 _UNSENT = ("unsent",)  # in the place of a packed value
+_NOWHERE = (None,), None  # an address that no census has
 
 Address = tuple[Path, Hashable]  # a holder and its key
 Change = tuple[Address, Packed, Optional[str]]  # with its name, if the script's code may need it
@@ -64,44 +66,53 @@ class GuardedState:
             self._census.update()
 
     def _changed(self) -> list[Holder]:
-        return self._census.changed(is_thorough=is_power_of_two(self._events))
+        if is_power_of_two(self._events):
+            return self._census.changed(is_thorough=True)
+        changed = self._census.changed(is_thorough=False)
+        return list(dict.fromkeys(changed + self._census.changed_inside(_COMPARED_ENTRIES_MAX)))
 
     def _differences(self) -> dict[Place, Any]:
-        changed = self._changed() if self._is_watching else []
+        changed = self._changed()
         return {(each, key): new for each in changed for key, new in each.differences().items()}
 
     def offer(self) -> tuple[list[Change], list[Address]] | tuple[()]:
         """On the leader: returns the arguments for the others' `take`, if anything has changed."""
+        if not self._is_watching:
+            return ()
         packer = Packer(self._census, _SENT_BYTES_MAX, is_shared=lambda _: True)
-        changes: list[Change] = []
-        for (holder, key), value in self._differences().items():
-            address = holder.path(), key
-            # Such a flag may say that the leader has set up what its successor lacks.
-            if type(value) is bool and (holder.is_namespace or _is_in_callback(holder)):
-                continue
-            is_needed = holder.is_scripts_own() or _is_in_callback(holder)
-            if leaves_of(address):  # No other worker can follow a path with objects as keys.
-                changes.append((((None,), None), _UNSENT, holder.name(key) if is_needed else None))
-                continue
-            try:
-                packed = packer.entry(holder, key, value)
-            except TooLarge:
-                packed = _UNSENT
-                is_needed = True
-            except NotData as error:
-                self._objects.add(address)
-                packed = _UNSENT
-                is_needed = not error.is_harmless
-            changes.append((address, packed, holder.name(key) if is_needed else None))
+        changes = [self._pack(packer, *place, new) for place, new in self._differences().items()]
         return (changes, sorted(self._objects, key=repr)) if changes else ()
 
-    def take(self, changes: list[Change], objects: list[Address]) -> None:
-        """Makes the leader's changes that this worker has not made itself, or notes them as stale.
+    def _pack(self, packer: Packer, holder: Holder, key: Hashable, value: object) -> Change:
+        address = holder.path(), key
+        name = _name_of(holder, key)
+        own_name = name if holder.is_scripts_own() else None
+        if leaves_of(address):  # No other worker can follow a path with objects as keys.
+            return _NOWHERE, _UNSENT, own_name
+        # Such a flag may say that the leader has set up what its successor lacks.
+        if type(value) is bool and (holder.is_namespace or _is_in_callback(holder)):
+            return address, _UNSENT, own_name
+        # A thread may take its work from this container, and would then do it on every worker.
+        if not holder.has_attributes and holder.owner().is_namespace and runs_in_threads():
+            return address, _UNSENT, own_name
+        try:
+            return address, packer.entry(holder, key, value), name
+        except TooLarge:
+            return address, _UNSENT, name
+        except NotData as error:
+            self._objects.add(address)
+            return address, _UNSENT, None if error.is_harmless else name
 
-        If it lacks one of the leader's `objects`, the data beside that may say that it exists."""
-        self.on_guard()
+    def take(self, changes: list[Change], objects: list[Address]) -> None:
+        """Makes the leader's changes that this worker has not made itself, or notes their lack.
+
+        If it lacks one of the leader's `objects`, other data may say that this exists."""
+        # A worker that has met no guard has an older record, or none to tell its own changes by.
+        has_record = bool(self._census.holders)
+        if not has_record:
+            self._census.update()
         own = self._differences()
-        own_names = {holder.name(key) for holder, key in own}
+        own_names = {_name_of(*place) for place in own}
         incomplete = set(self._scopes_without(objects))
         unpacker = Unpacker(self._census)
         values: dict[Place, Any] = {}
@@ -109,17 +120,19 @@ class GuardedState:
             holder = None
             with contextlib.suppress(KeyError):
                 holder = self._census.find(path)
-                if (holder, key) in own:
+                # A number may change under the guard, and again after it.
+                if (holder, key) in own and not (type(packed) is float and not incomplete):
                     continue
-                if packed != _UNSENT and holder.scope() not in incomplete:
+                if packed != _UNSENT and has_record and _may_take(holder, key, incomplete):
                     values[holder, key] = unpacker.entry(holder, packed)
-                    if name and key != WHOLE:  # An append does not make up for an earlier one.
+                    if name and holder.has_attributes:
                         self.stale.discard(name)
                     continue
-            if name and name not in own_names:
+            if name and (holder or name not in own_names):
                 self._miss(name, is_urgent=holder is not None and not _is_in_callback(holder))
         for (holder, key), value in values.items():
             holder.assign(key, value)
+        self._census.accept(list(dict.fromkeys(holder for holder, _ in values)))
 
     def _scopes_without(self, objects: list[Address]) -> Iterator[Holder | None]:
         for path, key in objects:
@@ -136,9 +149,24 @@ class GuardedState:
         elif name not in self._named:
             self._named.add(name)
             current.runner().workers.warn(
-                f"{listed([name])} has changed only on the main process, and cannot be shared. If "
+                f"`{name}` has changed only on the main process, and cannot be shared. If "
                 "the training depends on it, change it outside the callback's guard"
             )
+
+
+def _may_take(holder: Holder, key: Hashable, incomplete: set[Holder | None]) -> bool:
+    if type(holder) is Elements and key != WHOLE and holder.get(key) is MISSING:
+        return False  # This worker's list is shorter.
+    # Any callback may use what lies outside them all.
+    return holder.scope() not in incomplete if _is_in_callback(holder) else not incomplete
+
+
+def _name_of(holder: Holder, key: Hashable) -> str:
+    """Returns the variable or attribute, since a container may get an entry in every step."""
+    while not holder.has_attributes and holder.parent:
+        key = holder.key
+        holder = holder.parent
+    return holder.name(key)
 
 
 def _is_in_callback(holder: Holder) -> bool:

@@ -83,9 +83,11 @@ std::vector<Output> LighthouseState::tick(Instant now) {
   // Whoever slept cannot say that others were silent meanwhile.
   const Duration slept = now_ - ticked_at_;
   if (slept > rules_.bounds.answer()) {
+    // The time before still counts, or a busy host's short sleeps would hide a hang for ever.
+    const Duration excused = slept + rules_.bounds.silent();
     for (auto& [instance, peer] : peers_) {
-      peer.heard_at = now_;
-      peer.progress_at = now_;
+      peer.heard_at = std::min(peer.heard_at + excused, now_);
+      peer.progress_at = std::min(peer.progress_at + excused, now_);
       if (peer.link == 0) peer.return_by = std::max(peer.return_by, now_ + rules_.bounds.answer());
     }
     if (round_) round_->answer_by = now_ + rules_.bounds.answer();

@@ -632,6 +632,26 @@ TEST_F(LighthouseStateTest, members_that_all_stall_share_one_long_wait) {
   EXPECT_EQ(stall({{b, Phase::compute}}, hours(1)), 2);
 }
 
+TEST_F(LighthouseStateTest, a_lighthouse_that_sleeps_now_and_then_still_ends_a_long_wait) {
+  for (const Cause cause : {Cause::hang, Cause::silent}) {
+    make(1);
+    const Link a = join(1, 0);
+    const std::size_t before = expulsions().size();
+    int minutes = 0;
+    for (; expulsions().size() == before && minutes < 30; ++minutes) {
+      if (cause == Cause::hang) {
+        stall({{a, Phase::compute}}, std::chrono::minutes(1));
+      } else {
+        pass(std::chrono::minutes(1), {});
+      }
+      now_ += std::chrono::seconds(1);
+      feed(state_->tick(now_));
+    }
+    ASSERT_EQ(minutes, 11);
+    EXPECT_EQ(expulsions().back(), cause);
+  }
+}
+
 TEST_F(LighthouseStateTest, members_that_are_all_silent_are_waited_for) {
   make(2);
   const Link a = join(1, 0), b = join(2, 1);

@@ -218,8 +218,13 @@ std::string format_torchrun_summary(const Summary& summary) {
   if (summary.restarts_total > 0 || summary.steps_lost_total > 0)
     restarts = fmt::format("{}; steps lost: {}", summary.restarts_total, summary.steps_lost_total);
   const char* const time = summary.has_earlier_sessions ? "time, all sessions" : "time";
+  // The script prints its own losses, but "completed" alone would hide a divergence.
+  std::string loss = no_data;
+  if (summary.has_diverged)
+    loss = summary.loss_first ? shown(summary.loss_first, 4) + " to not finite" : "not finite";
   return table_of(summary,
                   {{"steps", if_any(summary.steps)},
+                   {"loss", loss},
                    {"newest " + summary.checkpoint_kind, "step " + if_any(summary.checkpoint_step)},
                    {"restarts", restarts},
                    {time, time_text(summary.seconds_total)},

@@ -43,6 +43,7 @@ struct Summary {
   std::int64_t steps_lost_total = 0;
   double seconds_total = 0;
   bool has_earlier_sessions = false;
+  bool has_diverged = false;  ///< in its last step
 
   // Of this session.
   std::int64_t steps_lost = 0;  ///< committed and then lost

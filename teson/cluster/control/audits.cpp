@@ -251,7 +251,7 @@ void Audits::warn_of_unaudited_end() {
   run_.journal.warning(fmt::format(
       "steps {} to {} were not audited, which takes two replicas that train at the same time{}{}",
       *audited_step_ + 1, end.step, run_.hosts.count > 1 ? " on different hosts" : "",
-      job::is_script(run_.config) ? ", and loops of known length" : ""));
+      job::is_script(run_.config) ? ", and a last step that is known in advance" : ""));
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {

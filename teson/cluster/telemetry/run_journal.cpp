@@ -408,6 +408,7 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
   records_.sync_steps();
   const auto ledger_warning = summary_.read_records(paths_);
   summary = summary_.figures();
+  summary.has_diverged = has_diverged_;
   summary.faults_unfired = job::unfired(paths_.faults(), faults_);
   if (ledger_warning && !ledger_warning->empty()) warning(*ledger_warning);
   if (!summary.faults_unfired.empty()) warning(job::unfired_text(summary.faults_unfired));

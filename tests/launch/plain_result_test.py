@@ -299,6 +299,39 @@ def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case, histor
     assert f"`{history.replace('self', 'Monitor')}` has changed only on" in text, text
 
 
+def test_a_function_that_an_evaluation_sets_aside_is_not_lost(case):
+    """transformers' example for question answering does this with `compute_metrics`."""
+    (case.folder / "a.py").write_text("""
+import tiny_trainer
+def counter():
+    calls = []
+    return lambda: calls.append(0) or len(calls)
+def evaluate(**options):
+    count, trainer.count = trainer.count, None
+    metrics = type(trainer).evaluate(trainer, trainer.train_dataset)
+    trainer.count = count
+    count()
+    return metrics
+trainer = tiny_trainer.make([], gradient_accumulation_steps=2, save_steps=3)
+trainer.args.eval_strategy, trainer.args.eval_steps = "steps", 2
+trainer.count, trainer.evaluate = counter(), evaluate
+trainer.train()
+print("RESULT", [trainer.count()])
+""")
+    launch(case, "run", ["a.py"], env=WITH_SCRIPTS, options=["--steps=5"])
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS).text()
+    assert result_in(text) == [[5]] and "trainer.count" not in text, text
+
+
+def test_all_workers_know_what_the_trainers_checkpoint_has_noted(case):
+    code = """if self.calls == 8:
+            self.meter.total = +state.stateful_callbacks["TrainerControl"]["args"]["should_save"]"""
+    (case.folder / "a.py").write_text(CALLBACK.format(code).replace("=99", "=5"))
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=7"]}
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
+    assert result_in(text) == [[8, 1]], text
+
+
 def test_sums_that_a_script_adds_to_the_trainers_state_and_control(case):
     (case.folder / "a.py").write_text("""
 import collections, tiny_trainer, transformers

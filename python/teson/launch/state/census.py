@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import traceback
+import weakref
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from types import FrameType
 from typing import Any, Callable
@@ -124,6 +125,9 @@ class Census:
             holder.is_dormant = False
             holder.record()
             keys |= different_entries(members, holder.members())
+            for key in keys.keys() - holder.changes.keys() if holder.has_attributes else ():
+                if type(holder.children.get(key)) in (Attributes, Holder):
+                    holder.replaced[key] = weakref.ref(holder.children[key])
             holder.changes.update(dict.fromkeys(keys, Change.STATE))
             holder.changed_at = self.time
             places += ((holder, key) for key in keys)
@@ -132,8 +136,12 @@ class Census:
         for holder in self._relink([self._root, *changed]):
             if is_thorough and type(holder) is Array:
                 holder.has_changed(is_thorough)  # The first reading is its reference.
+        # A script may set an object aside, as `compute_metrics` during an evaluation.
+        for holder, key in places:
+            if key in holder.replaced and holder.replaced[key]() is holder.children.get(key, False):
+                holder.changes.pop(key, None)
         # A holder without a parent is no longer reachable.
-        return [(holder, key) for holder, key in places if holder.parent]
+        return [(holder, key) for holder, key in places if holder.parent and key in holder.changes]
 
     def release_values(self) -> None:
         """Records None for the `unrecorded` places, so that a replaced value is freed."""

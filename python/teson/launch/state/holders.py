@@ -73,6 +73,8 @@ class Holder:
         self.recorded: Entries = {}
         self.changes: dict[Hashable, Change] = {}  # since the census has found it
         self.changed_at = 0  # the census's `time` of the latest one
+        # The holders of the objects that its changed attributes had at first.
+        self.replaced: dict[Hashable, weakref.ref[Holder]] = {}
         # Of the holders that refer to it, the first is its parent.
         self.parent: Holder | None = None
         self.key: Hashable = None

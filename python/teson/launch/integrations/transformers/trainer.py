@@ -15,6 +15,7 @@ import torch
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.integrations import MixinBase, files
 from teson.launch.runtime.call_site import is_adapted, location
+from teson.launch.state.values import as_data
 from teson.launch.step.rounds import RoundKind, is_power_of_two
 from teson.launch.tensor.gradient_use import observing_gradients
 
@@ -315,6 +316,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
 
         def save_and_tell() -> Any:
             save(*arguments, **keywords)
-            return {k: v for k, v in vars(self.state).items() if k.endswith("_checkpoint")}
+            changed = ("_checkpoint", "stateful_callbacks")
+            return as_data({k: v for k, v in vars(self.state).items() if k.endswith(changed)})
 
         self.state.__dict__.update(files.on_leader(save_and_tell) or {})

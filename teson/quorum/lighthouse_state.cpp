@@ -86,8 +86,12 @@ std::vector<Output> LighthouseState::tick(Instant now) {
     // The time before still counts, or a busy host's short sleeps would hide a hang for ever.
     const Duration excused = slept + rules_.bounds.silent();
     for (auto& [instance, peer] : peers_) {
-      peer.heard_at = std::min(peer.heard_at + excused, now_);
-      peer.progress_at = std::min(peer.progress_at + excused, now_);
+      const Instant announced = peer.announced_stall;
+      for (Instant* const since : {&peer.heard_at, &peer.progress_at}) {
+        const bool is_announced = *since == announced;
+        *since = std::min(*since + excused, now_);
+        if (is_announced) peer.announced_stall = *since;
+      }
       if (peer.link == 0) peer.return_by = std::max(peer.return_by, now_ + rules_.bounds.answer());
     }
     if (round_) round_->answer_by = now_ + rules_.bounds.answer();

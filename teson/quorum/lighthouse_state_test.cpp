@@ -650,6 +650,10 @@ TEST_F(LighthouseStateTest, a_lighthouse_that_sleeps_now_and_then_still_ends_a_l
     ASSERT_EQ(minutes, 11);
     EXPECT_EQ(expulsions().back(), cause);
   }
+  const auto announces = [](const Event& event) {
+    return event.text.find("no other can take its place") != std::string::npos;
+  };
+  EXPECT_EQ(std::ranges::count_if(events_, announces), 2);
 }
 
 TEST_F(LighthouseStateTest, members_that_are_all_silent_are_waited_for) {

@@ -3,6 +3,7 @@
 #include <array>
 #include <atomic>
 #include <csignal>
+#include <ctime>
 #include <filesystem>
 
 #ifdef TESON_HAS_BACKTRACE
@@ -13,6 +14,7 @@
 #include <dlfcn.h>
 #include <execinfo.h>
 #include <fmt/format.h>
+#include <pthread.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -26,7 +28,11 @@ namespace {
 
 constexpr int frames_of_signal = 2;  // the handler, and the kernel's call of it
 constexpr Duration signal_wait = std::chrono::seconds(3);
+/// For the main thread's handler, and since a process's clock lags behind that of a running thread.
+constexpr Duration margin = std::chrono::milliseconds(15);
 
+std::atomic<clockid_t> asker_clock;
+std::atomic<int> margins;  // one before each stack, and one after it
 std::array<void*, 48> frames;
 std::atomic<int> frame_count;
 sighandler_t python_handler = SIG_DFL;
@@ -58,7 +64,18 @@ int python_stack_file() {
   return file;
 }
 
+Duration time_spent_on_stacks() {
+  const int count = margins;
+  timespec time{};
+  if (count > 0) ::clock_gettime(asker_clock, &time);
+  return std::chrono::seconds(time.tv_sec) + Duration(time.tv_nsec) + count * margin;
+}
+
 std::string main_thread_stack() {
+  clockid_t clock = 0;
+  ::pthread_getcpuclockid(::pthread_self(), &clock);  // It cannot fail for the calling thread.
+  asker_clock = clock;
+  ++margins;
   const int signal = SIGRTMIN + 8, file = python_stack_file();
   ::backtrace(frames.data(), 1);  // its first call loads a library
   if (const auto old = std::signal(signal, capture_frames); old != capture_frames)
@@ -85,6 +102,7 @@ std::string main_thread_stack() {
     if (line.starts_with("_PyEval_EvalFrame")) break;  // the Python frames tell the rest
     if (!text.ends_with(line)) text += line;
   }
+  ++margins;
   return text;
 }
 

@@ -13,6 +13,7 @@
 
 #include "teson/base/file.h"
 #include "teson/base/parse_number.h"
+#include "teson/worker/stack.h"
 
 namespace teson::worker {
 namespace {
@@ -68,7 +69,9 @@ Duration time_of_descendants() {
 }  // namespace
 
 Duration time_of_other_threads() {
-  return time_of(CLOCK_PROCESS_CPUTIME_ID) - time_of(CLOCK_THREAD_CPUTIME_ID);
+  // A worker is asked for its stack because it seems to hang, which must not make it seem busy.
+  const Duration on_stacks = time_spent_on_stacks();
+  return time_of(CLOCK_PROCESS_CPUTIME_ID) - time_of(CLOCK_THREAD_CPUTIME_ID) - on_stacks;
 }
 
 StartReports::StartReports(net::Loop& loop, std::function<Duration()> work,

@@ -12,6 +12,7 @@
 #include "teson/base/thread.h"
 #include "teson/sim/run_apart.h"
 #include "teson/sim/scheduler.h"
+#include "teson/worker/stack.h"
 
 namespace teson::worker {
 namespace {
@@ -35,6 +36,21 @@ TEST(StartReports, count_what_other_threads_do_and_no_waiting) {
   EXPECT_LT(time_of_other_threads() - after, 10ms);
   done.set();
   waits.join();
+}
+
+TEST(StartReports, taking_a_stack_is_no_work) {
+  const Duration before = time_of_other_threads();
+  Latch taken;
+  Latch done;
+  Thread asks("asks", [&] {
+    EXPECT_NE(main_thread_stack(), "");
+    taken.set();
+    done.wait();
+  });
+  taken.wait();
+  EXPECT_LT(time_of_other_threads() - before, 1ms);
+  done.set();
+  asks.join();
 }
 
 /// How often it was told: at the beginning, after 9 s without work, after 10 s in which some was

@@ -363,8 +363,8 @@ class Quorum(Workers):
         with self._process.output.aside():
             super().warn(
                 f"every worker runs the code that appends to {path!r}, as under torchrun, so "
-                "each line is written several times. "
-                "Write to it only on the main process (docs/launch_main_process.md)"
+                "each line is written several times. Write to it only on the main process "
+                "(docs/launch_main_process.md)"
             )
 
     def _align_logs(self) -> None:

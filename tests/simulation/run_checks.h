@@ -18,7 +18,7 @@ struct Expected {
   /// Nobody was made to hang or to be slow, or to be silent: then nobody is taken for it.
   bool all_work = true;
   bool all_are_heard = true;
-  bool audits_pass = true;  ///< nobody miscomputes
+  bool audits_pass = true;   ///< nobody miscomputes
   bool loses_steps = false;  ///< so the summary must count some
   /// The causes of all failures, where they are known.
   std::optional<std::vector<std::string>> failures = std::vector<std::string>();

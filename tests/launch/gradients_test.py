@@ -65,8 +65,13 @@ from teson.launch.state.values import checksums
 tensors = [torch.ones(4, 2)[:1, 1], torch.randn(9)[1:], torch.randn(3, 4).t(), torch.randn(4, 3)]
 for dtype in (torch.float16, torch.float8_e4m3fn, torch.bool, torch.complex64):
     tensors += [torch.randn(size).to(dtype) for size in ((), (), 0, 3, 3, 13, 13, 16, 16, 70001)]
-with torch.autocast("cpu"):
-    for tensor, found in zip(tensors, checksums(tensors), strict=True):
+tensors += [torch.stack([each, each], -1)[..., 0] for each in tensors]  # with gaps
+for threads in (1, 2):
+    torch.set_num_threads(threads)
+    with torch.autocast("cpu"):
+        sums = checksums(tensors)
+    for tensor, found in zip(tensors, sums, strict=True):
+        assert -(2**63) <= found < 2**63
         copy = tensor.flatten().clone(memory_format=torch.contiguous_format)
         raw = bytes(copy.view(torch.uint8).tolist())
         words = [int.from_bytes(raw[at : at + 8], "little") for at in range(0, len(raw) - 7, 8)]

@@ -375,8 +375,8 @@ def from_bytes(data: bytes, device: torch.device) -> Any:
 
 
 @functools.cache
-def _hash_function() -> Any:
-    function = ctypes.CDLL(str(LIBRARY)).teson_hash
+def _hash_function(name: str = "teson_hash") -> Any:
+    function = ctypes.CDLL(str(LIBRARY))[name]
     function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
     function.restype = ctypes.c_uint64
     return function
@@ -434,6 +434,11 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
         if local is None or not local.numel():
             continue
         is_small = is_ordinary(local) and local.nbytes < _SMALL_BYTES
+        # torch's sum is faster only where it has several threads to share the work.
+        if _is_plain_memory(local) and (is_small or torch.get_num_threads() == 1):
+            total = _hash_function("teson_checksum")(local.data_ptr(), local.nbytes)
+            sums[index] = ctypes.c_int64(total).value
+            continue
         batches[(local.shape, local.dtype, local.device) if is_small else index][index] = local
 
     with torch.no_grad(), torch.autocast("cpu", enabled=False):
@@ -450,6 +455,13 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
             total = sum(by_rank[owner][index] for owner in tensor.backing.owners)
             sums[index] = ctypes.c_int64(total).value  # It wraps, as the sum of the whole does.
     return sums
+
+
+def _is_plain_memory(tensor: torch.Tensor) -> bool:
+    """Whether its elements lie in host memory, in order and as they are."""
+    if not (is_ordinary(tensor) and tensor.is_cpu and tensor.is_contiguous()):
+        return False
+    return tensor.data_ptr() != 0 and not (tensor.is_conj() or tensor.is_neg())
 
 
 def _checksums_of_batch(tensors: list[torch.Tensor]) -> torch.Tensor:

@@ -79,8 +79,9 @@ void JobScenario::kill_replicas_while_others_follow() {
   expected_.failures = {{"SIGKILL", "SIGKILL", "SIGKILL"}};
   slow_.workers = workers_;
   const std::vector<int> workers(workers_.begin(), workers_.end());
-  for (int replica = 3; replica > 0; --replica) {
-    const int victim = workers.at(static_cast<std::size_t>(replica * config_.cluster.shards));
+  const auto shards = static_cast<std::size_t>(config_.cluster.shards);
+  for (std::size_t replica = 3; replica > 0; --replica) {
+    const int victim = workers.at(replica * shards);
     tell(fmt::format("process {} is killed", victim));
     cluster_->signal(victim, SIGKILL);
     cluster_->wake_kernel();

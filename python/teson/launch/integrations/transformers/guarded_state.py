@@ -32,7 +32,7 @@ class GuardedState:
     """Follows the changes from an event's first guard to its end."""
 
     def __init__(self) -> None:
-        self._census = Census(dict)
+        self._census: Census  # only during an event, since a script may pickle its trainer
         self._is_watching = False
         self._events = 0  # that have had a guard
         self._objects: set[Address] = set()  # made under a guard and not data, as an open file
@@ -45,14 +45,12 @@ class GuardedState:
         runner = current.runner()
         self._census = runner.script.surroundings.census
         self._is_watching = False
-        if self._census.holders:
+        with contextlib.ExitStack() as stack:
+            if not self._census.holders:  # The loop over steps has not begun, or is over.
+                self._census = Census(script_roots(runner.registry).copy, runner.registry)
+                stack.callback(self._census.close)
             yield
-            return
-        # The loop over steps has not begun, or is over.
-        self._census = Census(script_roots(runner.registry).copy, runner.registry)
-        with contextlib.closing(self._census):
-            yield
-        self._census = Census(dict)
+        del self._census
 
     def on_guard(self) -> None:
         """All workers have run the same code up to the first guard, and may differ from here."""

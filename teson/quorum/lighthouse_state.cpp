@@ -83,15 +83,8 @@ std::vector<Output> LighthouseState::tick(Instant now) {
   // Whoever slept cannot say that others were silent meanwhile.
   const Duration slept = now_ - ticked_at_;
   if (slept > rules_.bounds.answer()) {
-    // The time before still counts, or a busy host's short sleeps would hide a hang for ever.
-    const Duration excused = slept + rules_.bounds.silent();
     for (auto& [instance, peer] : peers_) {
-      const Instant announced = peer.announced_stall;
-      for (Instant* const since : {&peer.heard_at, &peer.progress_at}) {
-        const bool is_announced = *since == announced;
-        *since = std::min(*since + excused, now_);
-        if (is_announced) peer.announced_stall = *since;
-      }
+      patience_.excuse(slept, now_, {&peer.heard_at, &peer.progress_at}, peer.announced_stall);
       if (peer.link == 0) peer.return_by = std::max(peer.return_by, now_ + rules_.bounds.answer());
     }
     if (round_) round_->answer_by = now_ + rules_.bounds.answer();

@@ -43,6 +43,17 @@ void Patience::on_hang(std::int64_t step, const std::set<std::uint64_t>& stalled
   long_waits_ = std::min(long_waits_ + 1, doublings_max);
 }
 
+// The time before still counts, or a busy host's short sleeps would hide a hang for ever.
+void Patience::excuse(Duration slept, Instant now, std::initializer_list<Instant*> starts,
+                      Instant& announced) const {
+  const Instant announced_before = announced;
+  for (Instant* const start : starts) {
+    const bool is_announced = *start == announced_before;
+    *start = std::min(*start + slept + bounds_.silent(), now);
+    if (is_announced) announced = *start;
+  }
+}
+
 Duration Patience::long_wait(std::int64_t step) const {
   const Duration first =
       std::max({bounds_.long_wait(), usual_steps_max * usual_step_, short_wait(Phase::script)});

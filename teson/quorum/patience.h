@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <initializer_list>
 #include <set>
 
 #include "teson/base/clock.h"
@@ -23,6 +24,10 @@ class Patience {
   void on_step(std::int64_t step, Instant now);
   /// A member was expelled for a hang after `step`. `stalled` stood still beside it.
   void on_hang(std::int64_t step, const std::set<std::uint64_t>& stalled, bool was_long_wait);
+  /// The lighthouse itself has slept. Moves the `starts` of its waits forward, and with one of them
+  /// the start that it has `announced`.
+  void excuse(Duration slept, Instant now, std::initializer_list<Instant*> starts,
+              Instant& announced) const;
 
   /// For a member that another can stand in for.
   Duration short_wait(Phase phase) const { return bounds_.hang(phase, longest_pause_); }

@@ -57,14 +57,14 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
                                                                   : Resizes::with_strikes),
       folder_(std::move(folder)),
       is_large_(replicas > 0),
-      donor_random_({seed, 7}),
+      coincidences_(*this, seed),
       hosts_(is_large_ || random_.below(2) == 0 ? 0 : 2 + static_cast<int>(random_.below(2))),
       spares_(hosts_ == 0 ? 0 : static_cast<int>(random_.below(3))),
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
-  if (!hits_controllers) coincidence_ = plan_coincidence(seed);
-  if (hits_controllers || coincidence_ != Coincidence::none) {
+  if (!hits_controllers) coincidences_.plan();
+  if (hits_controllers || coincidences_.is_planned()) {
     if (is_scripted) script_.emplace(random_, config_, hosts_, /*is_brief=*/true);
     return;
   }
@@ -187,7 +187,7 @@ void JobScenario::run_controller() {
 
 void JobScenario::run_worker() {
   workers_.insert(scheduler_.process().number);
-  delay_latecomer();
+  coincidences_.delay_latecomer();
   if (script_) return run_script_worker();
   const auto make_engine = [this](const job::Config&,
                                   std::size_t) -> Result<std::unique_ptr<train::Engine>> {

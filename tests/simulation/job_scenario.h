@@ -16,6 +16,7 @@
 #include "teson/job/reports.h"
 #include "teson/sim/cluster.h"
 #include "teson/sim/scheduler.h"
+#include "tests/simulation/coincidences.h"
 #include "tests/simulation/controllers.h"
 #include "tests/simulation/run_checks.h"
 #include "tests/simulation/scripted_job.h"
@@ -49,6 +50,7 @@ class JobScenario {
   const std::string& story() const { return story_; }
 
  private:
+  friend class Coincidences;
   friend class Controllers;
 
   // What processes run.
@@ -96,15 +98,6 @@ class JobScenario {
   /// Whoever runs the job has a controller and agents going.
   void keep_going();
 
-  // Some seeds have one of these instead of random strikes.
-  enum class Coincidence : std::uint8_t { none, late_survivor, two_followers };
-  Coincidence plan_coincidence(std::uint64_t seed);
-  void stage_coincidence();
-  /// Comes first in a worker.
-  void delay_latecomer() const;
-  void kill_members_as_latecomer_joins();
-  void kill_replicas_while_others_follow();
-
   // A large job.
   static constexpr int large_steps = 5;
   void enlarge(int replicas);
@@ -121,7 +114,7 @@ class JobScenario {
   const enum class Resizes : std::uint8_t { none, with_strikes, alone } resizing_;
   const std::filesystem::path folder_;
   const bool is_large_;
-  CounterRandom donor_random_;
+  Coincidences coincidences_;
   std::string traffic_;
   const int hosts_;  ///< beside the controller's; 0: all is on that one
   const int spares_;
@@ -140,8 +133,6 @@ class JobScenario {
   std::set<int> workers_, lighthouses_;
   std::set<int> hanging_;  ///< workers whose next pass never ends
   Slowness slow_;
-  Coincidence coincidence_ = Coincidence::none;
-  bool holds_latecomer_ = true;
   std::set<int> sick_hosts_;
   /// They never heal. Their workers report an invalid start if this is true, and else crash.
   std::map<int, bool> broken_hosts_;

@@ -36,12 +36,12 @@ constexpr Duration disk_trouble_max = 2s;
 }  // namespace
 
 void JobScenario::disturb() {
-  if (coincidence_ != Coincidence::none) return stage_coincidence();
+  if (coincidences_.is_planned()) return coincidences_.stage();
   if (random_.below(4) == 0) break_host(1);
   keep_going();
   if (miscomputing_) wait_for_verdict();
   if (script_ && script_->first_step_delay() > 0s) sleep_for(script_->first_step_delay());
-  if (config_.cluster.replicas > 2 && donor_random_.below(3) == 0) strike_donor();
+  if (config_.cluster.replicas > 2 && coincidences_.strikes_donor()) strike_donor();
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
     sleep_for(sim::draw(random_, strike_interval));

@@ -296,7 +296,11 @@ def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case, histor
     kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
     assert (case.folder / "log").read_text().split() == list("12345678"), text
-    assert f"`{history.replace('self', 'Monitor')}` has changed only on" in text, text
+    warning = {
+        "self.history": "`Monitor.history` has changed only on an earlier main process",
+        "history": "`history` has changed only on the main process",
+    }[history]
+    assert warning in text, text
 
 
 def test_a_function_that_an_evaluation_sets_aside_is_not_lost(case):

@@ -279,6 +279,11 @@ class Census:
             self._idle.pop(id(holder.value), None)
 
 
+def differences_in(changed: Iterable[Holder]) -> dict[Place, Any]:
+    """Returns the present value of each entry that differs from its holder's record."""
+    return {(each, key): new for each in changed for key, new in each.differences().items()}
+
+
 def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> NamedObjects:
     """Returns the roots of a census, under names that are the same on all workers.
 

@@ -357,24 +357,24 @@ class Quorum(Workers):
         for path in set(paths) - self._appended:
             if len(self._appended) < _APPENDS_NAMED:  # There may be a new file in every step.
                 self._appended.add(path)
-                notes.agree(("appends", path), partial(self._warn_of_appends, path))
-
-    def _warn_of_appends(self, path: str) -> None:
-        with self._process.output.aside():
-            super().warn(
-                f"every worker runs the code that appends to {path!r}, as under torchrun, so "
-                "each line is written several times. Write to it only on the main process "
-                "(docs/launch_main_process.md)"
-            )
+                problem = (
+                    f"every worker runs the code that appends to {path!r}, as under torchrun, so "
+                    "each line is written several times"
+                )
+                notes.agree(("appends", path), partial(self._warn_of_file, problem))
 
     def _align_logs(self) -> None:
         for name in set(self._logs.align()) - self._named:
             self._named.add(name)
-            with self._process.output.aside():  # Only this worker may know.
-                super().warn(
-                    f"workers write different text to {name!r}, and overwrite each other's. "
-                    "Write to it only on the main process (docs/launch_main_process.md)"
-                )
+            self._warn_of_file(
+                f"workers write different text to {name!r}, and overwrite each other's"
+            )
+
+    def _warn_of_file(self, problem: str) -> None:
+        with self._process.output.aside():  # Only this worker may know.
+            super().warn(
+                f"{problem}. Write to it only on the main process (docs/launch_main_process.md)"
+            )
 
     def on_take_buffer(self, buffer: Any) -> None:
         buffer[0] = self._memory.hold(self._memory.open.flat)

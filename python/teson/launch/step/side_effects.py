@@ -24,7 +24,7 @@ import torch
 
 from teson.launch import Unsupported, compat
 from teson.launch.runtime.process import is_deterministic
-from teson.launch.state.census import Census, Place, listed, runs_in_threads
+from teson.launch.state.census import Census, Place, differences_in, listed, runs_in_threads
 from teson.launch.state.holders import (
     LONG,
     MISSING,
@@ -173,7 +173,7 @@ class SideEffects:
 
     def _take_back(self, changed: list[Holder]) -> list[Effect]:
         """Undoes an item's changes and returns them, except for those that must stay."""
-        values = {(each, key): new for each in changed for key, new in each.differences().items()}
+        values = differences_in(changed)
         bytes_max = _ONCE_BYTES_MAX if self.kind == RoundKind.once else _ITEM_BYTES_MAX
         packer = Packer(self.census, bytes_max, is_shared=lambda _: True)
         packed: Values = {}

@@ -143,6 +143,7 @@ class JobCallbackHandler(CallbackHandler):
         """Takes the leader's decisions, since a callback may stop the training by its clock."""
         runner = current.runner()
         offer = self._guarded.offer() if runner.workers.leads else ()
+        # An empty offer adds nothing, since stored witnesses have hashed only the first two.
         own: tuple[Any, ...] = vars(control), self.trackers.runs, *offer
         flags, self.trackers.runs, *offered = runner.from_leader(own)
         if offered:

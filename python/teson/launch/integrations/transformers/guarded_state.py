@@ -13,7 +13,7 @@ from typing import Any, Optional
 from transformers.trainer_callback import TrainerCallback
 
 from teson.launch import current
-from teson.launch.state.census import Census, Place, runs_in_threads, script_roots
+from teson.launch.state.census import Census, Place, differences_in, runs_in_threads, script_roots
 from teson.launch.state.holders import MISSING, WHOLE, Elements, Holder, Path
 from teson.launch.state.packing import NotData, Packed, Packer, TooLarge, Unpacker
 from teson.launch.state.values import leaves_of
@@ -69,16 +69,13 @@ class GuardedState:
         changed = self._census.changed(is_thorough=False)
         return list(dict.fromkeys(changed + self._census.changed_inside(_COMPARED_ENTRIES_MAX)))
 
-    def _differences(self) -> dict[Place, Any]:
-        changed = self._changed()
-        return {(each, key): new for each in changed for key, new in each.differences().items()}
-
     def offer(self) -> tuple[list[Change], list[Address]] | tuple[()]:
         """On the leader: returns the arguments for the others' `take`, if anything has changed."""
         if not self._is_watching:
             return ()
         packer = Packer(self._census, _SENT_BYTES_MAX, is_shared=lambda _: True)
-        changes = [self._pack(packer, *place, new) for place, new in self._differences().items()]
+        values = differences_in(self._changed())
+        changes = [self._pack(packer, *place, new) for place, new in values.items()]
         return (changes, sorted(self._objects, key=repr)) if changes else ()
 
     def _pack(self, packer: Packer, holder: Holder, key: Hashable, value: object) -> Change:
@@ -109,7 +106,7 @@ class GuardedState:
         has_record = bool(self._census.holders)
         if not has_record:
             self._census.update()
-        own = self._differences()
+        own = differences_in(self._changed())
         own_names = {_name_of(*place) for place in own}
         incomplete = set(self._scopes_without(objects))
         unpacker = Unpacker(self._census)

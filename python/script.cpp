@@ -6,7 +6,6 @@
 #include <cstdint>
 #include <cstring>
 #include <memory>
-#include <numeric>
 #include <span>
 #include <string>
 #include <string_view>
@@ -16,7 +15,6 @@
 
 #include "python/engines/make_engine.h"
 #include "python/engines/transfers.h"
-#include "teson/base/hash.h"
 #include "teson/job/resources.h"
 #include "teson/train/step/lane_memory.h"
 #include "teson/worker/script_rank.h"
@@ -281,31 +279,6 @@ TESON_EXPORT void teson_script_validation_loss(double loss) {
 
 TESON_EXPORT std::int64_t teson_script_host_memory() {
   return job::usable_memory();
-}
-
-TESON_EXPORT std::uint64_t teson_hash(const char* bytes, std::size_t size) {
-  return hash64(std::string_view(bytes, size));
-}
-
-/// The sum of the 64-bit words, and of the bytes that are left over.
-TESON_EXPORT std::uint64_t teson_checksum(const unsigned char* bytes, std::size_t size) {
-  constexpr std::size_t word = sizeof(std::uint64_t), line = 64, page = 4096;
-  const auto word_at = [bytes](std::size_t offset) {
-    std::uint64_t value = 0;
-    std::memcpy(&value, bytes + offset, word);
-    return value;
-  };
-  std::uint64_t sum = 0;
-  std::size_t at = 0;
-  // The processor's own prefetching stops at the end of each page.
-  for (; at + page < size; at += line) {
-    __builtin_prefetch(bytes + at + page, /*rw=*/0, /*locality=*/2);
-    for (std::size_t offset = 0; offset < line; offset += word)
-      sum += word_at(at + offset);
-  }
-  for (; at + word <= size; at += word)
-    sum += word_at(at);
-  return std::accumulate(bytes + at, bytes + size, sum);
 }
 
 }  // namespace teson::python

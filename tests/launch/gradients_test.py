@@ -89,6 +89,16 @@ for step in job.steps(range(5)):
     job.accumulate(backward, [step, step])
 print("sum", model.weight.grad.unique().item())
 """
+GROWING = """import torch, transformers, tiny_trainer
+tiny_trainer.Net.main_input_name = "x"
+tiny_trainer.Net.num_parameters = lambda self, **_: sum(map(torch.numel, self.parameters()))
+class Grow(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, model, **_):
+        if state.global_step == 3:
+            model.append(torch.nn.Linear(8, 8).requires_grad_(False))
+trainer = tiny_trainer.make([Grow()], gradient_accumulation_steps=2, save_strategy="no")
+print("operations:", trainer.train().metrics["total_flos"])
+"""
 SUBCLASS = """import transformers, tiny_trainer
 class Subclass(transformers.Trainer):
     def training_step(self, model, *others):
@@ -115,6 +125,19 @@ def test_a_microbatch_may_change_its_gradient_through_data(case):
 def test_eight_steps_compare_every_bit_of_the_state(case):
     (case.folder / "a.py").write_text(COMPARED)
     plain(case, ["a.py"])
+
+
+def test_the_quick_checks_miss_no_change(case):
+    plain(case, [SCRIPTS / "quick_checks.py"])
+
+
+@pytest.mark.forks("transformers")
+def test_a_trainers_count_of_operations_follows_a_growing_model(case):
+    (case.folder / "a.py").write_text(GROWING)
+    (case.folder / "tiny_trainer.py").symlink_to(SCRIPTS / "tiny_trainer.py")
+    text = launch(case, "run", ["a.py"], replicas=2).text()
+    # A step has 64 inputs, and a layer 72 parameters.
+    assert f"operations: {6.0 * 64 * 72 * (3 * 2 + 5 * 3)}" in text, text
 
 
 @pytest.mark.forks("transformers")

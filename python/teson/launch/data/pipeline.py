@@ -28,7 +28,9 @@ def are_equal(left: Any, right: Any) -> bool:
     """Compares states of random number generators, which may contain tensors and arrays."""
     if type(left) is not type(right):
         return False
-    if isinstance(left, (torch.Tensor, numpy.ndarray)):
+    if isinstance(left, torch.Tensor):
+        return torch.equal(left, right)
+    if isinstance(left, numpy.ndarray):
         return left.shape == right.shape and bool((left == right).all())
     if isinstance(left, dict):
         return left.keys() == right.keys() and all(are_equal(left[k], right[k]) for k in left)

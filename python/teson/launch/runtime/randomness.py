@@ -28,7 +28,10 @@ def get_state() -> State:
 
 def set_state(state: State) -> None:
     random.setstate(state[0])
-    numpy.random.set_state(state[1])
+    of_numpy = state[1]
+    if isinstance(of_numpy, tuple):  # NumPy reads a list five times as fast as an array.
+        of_numpy = of_numpy[0], of_numpy[1].tolist(), *of_numpy[2:]
+    numpy.random.set_state(of_numpy)
     for generator, saved in zip(_torch_generators(), state[2:]):
         generator.set_state(saved)
 

@@ -6,7 +6,6 @@ new. Checkpoints, the side effects of items and guarded blocks all learn of chan
 
 from __future__ import annotations
 
-import itertools
 import os
 import sys
 import threading
@@ -31,16 +30,18 @@ from .holders import (
     Holder,
     Path,
     Table,
-    are_identical,
     different_entries,
     kind_of,
 )
+from .identity.contents import Contents
 from .registry import StateRegistry, UncomparedState
 from .values import memory_of
 from .variables import ATOMS, is_user_object
 
 HOLDERS_MAX = 300_000
 _NAMES_SHOWN = 5
+_SETTLING_UPDATES = 8
+_SETTLING_HOLDERS_MIN = 64  # Any change of the idle tier costs a slow pass over it.
 
 Place = tuple[Holder, Hashable]  # an entry of a holder
 
@@ -49,7 +50,7 @@ class Census:
     """A tree of holders. An object keeps the path by which it was first found, while that lasts.
 
     Comparisons run for every microbatch, so holders come in three tiers. An *awake* one is asked
-    each time. The *idle* ones have never changed, and are compared together in one pass. A
+    each time. The *idle* ones have not changed lately, and are compared together in one pass. A
     *dormant* one lies within a long container, and only thorough comparisons look at it.
 
     The census keeps objects alive until the next `update`, so `close` it when it is not needed."""
@@ -75,8 +76,10 @@ class Census:
         self._root = Table({})
         self._weight_memory: set[object] = set()
         self._awake: dict[int, Holder] = {}  # those that every comparison asks
-        self._idle: dict[int, Collection[object]] = {}  # views of those that have never changed
-        self._idle_values: list[object] = []
+        self._idle: dict[int, Holder] = {}
+        self._idle_contents: Contents | None = None
+        self._has_compared_idle = False  # Later objects may be short-lived, and start awake.
+        self._settled_at = self.time
         self.holders = {}
         self.unrecorded: set[Place] = set()  # See `release_values`.
 
@@ -84,12 +87,10 @@ class Census:
         """Returns the holders that may differ from their records.
 
         Only a thorough comparison reads tensors, and long containers that have never changed."""
-        # One pass over the values of all idle holders is several times faster than asking each.
-        if not are_identical(self._read_idle(), self._idle_values):
-            for number in list(self._idle):
-                if self.holders[number].has_changed(is_thorough=False):
-                    self._wake(self.holders[number])
-            self._idle_values = self._read_idle()
+        if self.time >= self._settled_at + _SETTLING_UPDATES:
+            self._settle()
+        if not (self._idle_contents and self._idle_contents.are_unchanged()):
+            self._wake_changed()
         holders = self.holders if is_thorough else self._awake
         return [each for each in holders.values() if each.has_changed(is_thorough)]
 
@@ -102,11 +103,30 @@ class Census:
                 found.append(holder)
         return found
 
-    def _read_idle(self) -> list[object]:
-        return list(itertools.chain.from_iterable(filter(None, self._idle.values())))
+    def _settle(self) -> None:
+        """Lets many objects that have stopped changing be idle, as modules after `train()`."""
+        objects = (each for each in self._awake.values() if each.has_attributes and each.container)
+        quiet = [each for each in objects if 0 < each.changed_at <= self._settled_at]
+        self._settled_at = self.time
+        if len(quiet) >= _SETTLING_HOLDERS_MIN:
+            for holder in quiet:
+                self._idle[id(holder.value)] = self._awake.pop(id(holder.value))
+            self._idle_contents = None
+
+    def _wake_changed(self) -> None:
+        """Asks each idle holder. The contents are noted first, since a thread may change them."""
+        self._has_compared_idle |= bool(self._idle)
+        self._idle_contents = Contents(each.container for each in self._idle.values())
+        for holder in list(self._idle.values()):
+            if holder.has_changed(is_thorough=False):
+                self._wake(holder)
+
+    def _leave_idle(self, holder: Holder) -> None:
+        if self._idle.pop(id(holder.value), None):
+            self._idle_contents = None
 
     def _wake(self, holder: Holder) -> None:
-        self._idle.pop(id(holder.value), None)
+        self._leave_idle(holder)
         self._awake[id(holder.value)] = holder
 
     def update(self, is_thorough: bool = True) -> list[Place]:
@@ -262,10 +282,11 @@ class Census:
         parent.children[key] = self.holders[id(holder.value)] = holder
         if holder.is_dormant or type(holder) is Holder:
             return
-        if holder.view is None or holder.size() > LONG or self._idle_values:
+        if holder.container is None or holder.size() > LONG or self._has_compared_idle:
             self._wake(holder)
         else:
-            self._idle[id(holder.value)] = holder.view
+            self._idle[id(holder.value)] = holder
+            self._idle_contents = None
 
     def _detach(self, top: Holder, loose: dict[int, Holder]) -> None:
         """Moves a subtree's holders from the census to `loose`."""
@@ -276,7 +297,7 @@ class Census:
             holder.parent = None
             loose[id(holder.value)] = self.holders.pop(id(holder.value))
             self._awake.pop(id(holder.value), None)
-            self._idle.pop(id(holder.value), None)
+            self._leave_idle(holder)
 
 
 def differences_in(changed: Iterable[Holder]) -> dict[Place, Any]:

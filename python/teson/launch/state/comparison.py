@@ -5,8 +5,8 @@ They are never stored, and so are free to be quick. A witness has StateRegistry.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Mapping
+import itertools
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -14,10 +14,14 @@ import torch
 from teson.launch import NamedObjects, Refusal
 
 from .model_index import ModelIndex
-from .registry import UncomparedState, state_of
-from .values import SAMPLED_ABOVE, Digests, checksums, digest, sampled
+from .registry import UncomparedState, saves_no_attributes, state_of
+from .values import SAMPLED_ABOVE, Digests, checksums, digest, hash_text, sampled
 
 _DIGEST_PARTS = 8  # ShardedState::digest_parts
+
+
+def _are_all(values: Iterable[object], base: type) -> bool:
+    return all(issubclass(cls, base) for cls in set(map(type, values)))
 
 
 class _Outline:
@@ -25,11 +29,9 @@ class _Outline:
 
     Most state is tensors in dicts, which this walks without a call for each tensor."""
 
-    def __init__(self, addresses: dict[int, str], step: int, is_whole: bool) -> None:
-        """Long containers are sampled unless `is_whole`."""
+    def __init__(self, addresses: dict[int, str], step: int) -> None:
         self._addresses = addresses
         self._step = step
-        self._entries_max = math.inf if is_whole else SAMPLED_ABOVE
         self._keys: list[Any] = []
         self._others: list[object] = []
         self.tensors: list[torch.Tensor] = []
@@ -38,16 +40,44 @@ class _Outline:
         for value in values:
             if isinstance(value, torch.Tensor):
                 self.tensors.append(value)
-            elif isinstance(value, (dict, Mapping)) and len(value) <= self._entries_max:
+            elif isinstance(value, (dict, Mapping)) and len(value) <= SAMPLED_ABOVE:
                 self._keys += len(self.tensors), len(value), *value
                 self.walk(value.values())
             else:
                 self._others += len(self.tensors), sampled(value, self._step, self._addresses)
 
+    def add_entries(self, keys: Iterable[object], values: Collection[Any]) -> None:
+        """Adds all of them, however many they are."""
+        self._keys += keys
+        if _are_all(values, torch.Tensor):
+            self.tensors += values
+        else:
+            self.walk(values)
+
+    def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Reads in place what its `state_dict` would copy."""
+        for group in optimizer.param_groups:
+            self._keys += map(self._addresses.get, map(id, group["params"]))
+            self.walk([{key: value for key, value in group.items() if key != "params"}])
+        states = optimizer.state.values()
+        self._keys += map(self._addresses.get, map(id, optimizer.state))
+        self._keys += map(len, states)
+        values = itertools.chain.from_iterable(map(dict.values, states))
+        self.add_entries(itertools.chain.from_iterable(states), list(values))
+
     def finish(self) -> int:
         """Returns the digest of the rest, whose own tensors join the others."""
-        names = [self._addresses.get(key, key) for key in self._keys]
-        return digest((repr(names), len(self.tensors), self._others), self.tensors)
+        names = list(map(self._addresses.get, self._keys, self._keys))
+        return digest((hash_text(repr(names)), len(self.tensors), self._others), self.tensors)
+
+
+def _is_ordinary_optimizer(kept: Any) -> bool:
+    """Whether its `state_dict` is just its groups, and a dict for each parameter."""
+    if not saves_no_attributes(kept) or "state_dict" in vars(kept):
+        return False
+    if any(vars(kept).get(f"_optimizer_state_dict_{when}_hooks") for when in ("pre", "post")):
+        return False
+    return _are_all(kept.state, torch.Tensor) and _are_all(kept.state.values(), dict)
 
 
 class ComparedState:
@@ -60,10 +90,14 @@ class ComparedState:
         for name, kept in objects.items():
             if isinstance(kept, UncomparedState):
                 continue
-            state = index.weights[name] if name in index.weights else state_of(kept)
-            outline = _Outline(index.names_by_id, step, is_whole=name in index.weights)
+            outline = _Outline(index.names_by_id, step)
             try:
-                outline.walk([state])
+                if name in index.weights:
+                    outline.add_entries(index.weights[name], index.weights[name].values())
+                elif _is_ordinary_optimizer(kept):
+                    outline.add_optimizer(kept)
+                else:
+                    outline.walk([state_of(kept)])
             except RecursionError:
                 raise Refusal(
                     f"the state of {name} contains itself, and so cannot be saved; "
@@ -77,6 +111,6 @@ class ComparedState:
         digests = {}
         for name, tensors in self._tensors.items():
             due = tensors if all_tensors else tensors[self._step % _DIGEST_PARTS :: _DIGEST_PARTS]
-            shapes = [each.shape for each in due]
-            digests[f"the tensors of {name}"] = digest(repr((checksums(due), shapes)))
+            shapes = [tuple(each.shape) for each in due]
+            digests[f"the tensors of {name}"] = hash_text(repr((checksums(due), shapes)))
         return digests

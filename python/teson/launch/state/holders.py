@@ -65,7 +65,7 @@ class Holder:
 
     has_attributes = False  # Its keys are names, and not subscripts.
     is_namespace = False  # It is a frame, or the globals of a module.
-    view: Collection[object] | None = None  # its present values, if they are cheap to follow
+    container: Collection[object] | None = None  # the one that has all its entries, if any
 
     def __init__(self, value: Any, is_dormant: bool = False) -> None:
         self.value = value
@@ -200,7 +200,7 @@ class Table(Holder):
         earlier = self.recorded
         self.recorded = self.read()
         if type(self) is Table:
-            self.view = self._base().values(self.value)
+            self.container = self.value
             # Assigning the changed entries repeats only the order of a dict that has grown.
             if not are_identical(earlier, list(self.recorded)[: len(earlier)]):
                 self.changes[ORDER] = Change.STATE
@@ -266,7 +266,7 @@ class Attributes(Table):
                 self._variables = object.__getattribute__(value, "__dict__")
 
         if not self._slots:
-            self.view = self._variables.values()
+            self.container = self._variables
 
     def read(self) -> Entries:
         entries = dict(self._variables)
@@ -330,7 +330,7 @@ class Elements(Holder):
 
     def record(self) -> None:
         self._elements = list(self.value)
-        self.view = self.value
+        self.container = self.value
 
     def has_changed(self, is_thorough: bool) -> bool:
         if len(self.value) > LONG and not is_thorough and not self.changes:

@@ -14,10 +14,15 @@ import torch
 
 from teson.launch import Unsupported
 
-from .model_index import ModelIndex, Weights, persistent_buffers
+from .model_index import REQUIRES_GRAD, TRAINING, VERSION, ModelIndex, Weights, persistent_buffers
 from .values import stamp
 
 Changes = dict[str, Any]
+
+
+def no_changes() -> Changes:
+    # "numbers" stays empty, but is part of what stored witnesses have hashed.
+    return {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
 
 
 def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
@@ -36,15 +41,15 @@ class ItemIsolation:
         self._call = call
         self._may_write = may_write
         self._modules = index.modules
+        self._orders = index.parameter_orders
         self._norms = [each for each in index.norms if each.track_running_stats]
         self._names = index.names.copy()  # That calls no tensor's slow `__hash__`.
         for norm in self._norms:
             for statistic in norm.buffers():
                 self._names.pop(statistic, None)
         self._vectors = index.spectral_vectors
-        self._compared = [
-            t for t in self._names if compares and not isinstance(t, torch.nn.Parameter)
-        ]
+        buffers = (each for each in self._names if not isinstance(each, torch.nn.Parameter))
+        self._compared = list(buffers) if compares else []
 
     def _refuse(self, tensor: torch.Tensor) -> None:
         raise Unsupported(
@@ -52,30 +57,32 @@ class ItemIsolation:
             "make that change between steps"
         )
 
+    def _marks(self) -> tuple[list[int], list[bool]]:
+        return list(map(VERSION, self._names)), list(map(REQUIRES_GRAD, self._names))
+
     @contextmanager
     def item(self) -> Iterator[Changes]:
         """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
-        tensors = [(tensor._version, tensor.requires_grad) for tensor in self._names]
-        tables = [module._parameters for module in self._modules]
-        orders = [(table, list(table.keys())) for table in tables if len(table) > 1]
-        modes = [module.training for module in self._modules]
+        marks = self._marks()
+        modes = list(map(TRAINING, self._modules))
         norms = list(map(_statistics_of, self._norms))
-        # "numbers" is empty, but part of what stored witnesses have hashed.
-        changes: Changes = {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
+        changes = no_changes()
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
         yield changes
-        for module, mode in zip(self._modules, modes):
-            if module.training != mode:
-                module.training = mode
-        for table, order in orders:
+        if list(map(TRAINING, self._modules)) != modes:
+            for module, mode in zip(self._modules, modes):
+                if module.training != mode:
+                    module.training = mode
+        for table, order in self._orders:
             _restore_order(table, order)
         for index, (norm, old) in enumerate(zip(self._norms, norms)):
             if not all(torch.equal(getattr(norm, key), each) for key, each in old.items()):
                 changes["statistics"][index] = _statistics_of(norm)
                 for key, each in old.items():
                     getattr(norm, key).copy_(each)
-        for index, (tensor, (version, is_trained)) in enumerate(zip(self._names, tensors)):
+        suspects = zip(self._names, *marks) if self._marks() != marks else ()
+        for index, (tensor, version, is_trained) in enumerate(suspects):
             if tensor._version != version:
                 if tensor in vectors:
                     # They follow from the weights, so all items make the same update, as under DDP.

@@ -16,10 +16,15 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from teson.launch import NamedObjects
 from teson.moe import experts
 
+from .identity.contents import Contents
 from .values import TensorNames, memory_of
 
 Weights = dict[str, torch.Tensor]  # parameters or buffers, by their names in a module
+# `map` applies these to many modules or tensors without running any Python code.
 _TABLES = operator.attrgetter("_modules", "_parameters", "_buffers")
+TRAINING = operator.attrgetter("training")
+VERSION = operator.attrgetter("_version")
+REQUIRES_GRAD = operator.attrgetter("requires_grad")
 
 
 def persistent_buffers(module: Module) -> Iterator[tuple[str, torch.Tensor]]:
@@ -67,22 +72,39 @@ class ModelIndex:
         self.has_experts = experts.library() is not None and any(
             map(experts.is_layer, self.modules)
         )
+        tables = (each._parameters for each in self.modules)
+        self.parameter_orders = [(table, list(table.keys())) for table in tables if len(table) > 1]
+        self._with_buffers = [each for each in self.modules if each._buffers]
+        self._tables = self._find_tables()
+        self._scripted = [each for each in self._tables if not isinstance(each, dict)]
         self._keys, self._values = self._entries(roots)
+        dicts = [each for each in self._tables if isinstance(each, dict)]
+        self._contents = Contents(dicts)
+        self._held = list(map(dict, dicts))  # so that no other objects get their addresses
 
     def trainable(self) -> TensorNames:
         """Returns the tensors that require a gradient now, with their names."""
+        if all(map(REQUIRES_GRAD, self.names)):
+            return self.names.copy()
         return {tensor: name for tensor, name in self.names.items() if tensor.requires_grad}
 
     def is_current(self, roots: NamedObjects) -> bool:
         keys, values = self._entries(roots)
-        return keys == self._keys and all(map(operator.is_, values, self._values))
+        return (
+            keys == self._keys
+            and all(map(operator.is_, values, self._values))
+            and all(map(operator.is_, self._find_tables(), self._tables))
+            and self._contents.are_unchanged()
+        )
+
+    def _find_tables(self) -> list[Any]:
+        return list(itertools.chain.from_iterable(map(_TABLES, self.modules)))
 
     def _entries(self, roots: NamedObjects) -> tuple[list[Any], list[Any]]:
-        tables = [roots, *itertools.chain.from_iterable(map(_TABLES, self.modules))]
-        keys: list[Any] = list(map(len, tables))
-        keys += [set(each._non_persistent_buffers_set) for each in self.modules if each._buffers]
+        """Reads what the contents leave out, such as TorchScript's native tables."""
+        keys: list[Any] = [set(each._non_persistent_buffers_set) for each in self._with_buffers]
         values: list[Any] = []
-        for table in filter(len, tables):
-            keys += table.keys()
+        for table in (roots, *self._scripted):
+            keys.append(list(table.keys()))
             values += table.values()
         return keys, values

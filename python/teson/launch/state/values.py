@@ -382,6 +382,11 @@ def _hash_function(name: str = "teson_hash") -> Any:
     return function
 
 
+def hash_text(text: str) -> int:
+    data = text.encode(errors="replace")
+    return int(_hash_function()(data, len(data)))
+
+
 def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
     """Hashes a value, and only the class of what is not data. Tensors go to `tensors`, if given."""
     found: list[torch.Tensor] = []
@@ -402,12 +407,12 @@ def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
         return leaf if isinstance(leaf, (numpy.generic, range, slice)) else type(leaf).__name__
 
     try:
-        text = repr(map_leaves(describe, value)).encode(errors="replace")
+        text = repr(map_leaves(describe, value))
     except RecursionError:  # It contains itself, as a tree does whose nodes know their parents.
         return digest(type(value).__name__)
     if tensors is not None:
         tensors += found
-    return int(_hash_function()(text, len(text)))
+    return hash_text(text)
 
 
 def change_marker(value: object, held: list[torch.Tensor]) -> object:

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import itertools
 import math
-import operator
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Callable, NamedTuple
 
 import torch
 
 from teson.launch import Refusal
+from teson.launch.state.model_index import VERSION
 from teson.launch.state.values import TensorNames, checksums
-from teson.launch.tensor.buckets import are_uniform, assign_buckets, views_at
+from teson.launch.tensor.buckets import are_uniform, assign_buckets, vectors_at, views_at
 from teson.launch.tensor.gradient_use import GRAD, observing_gradients
-from teson.launch.tensor.layouts import row_major
+from teson.launch.tensor.layouts import Geometry, row_major
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import owner_of
 
@@ -28,11 +28,11 @@ Convert = Callable[[torch.Tensor, torch.dtype], torch.Tensor]
 _NORM_ELEMENTS = 1 << 20
 _BUCKET_ELEMENTS = 1 << 18
 _GPU_BUCKET_ELEMENTS = 1 << 21
+_PLACEHOLDERS_MAX = 1 << 12
 _ALIGNMENT = 16  # train::flat_alignment
 GPU_ALIGNMENT = 128  # that of torch's allocator, since kernels choose their algorithms by it
-# `map` applies these to many tensors without running any Python code.
+# `map` applies this to many tensors without running any Python code.
 _GRADIENT = GRAD.__get__
-_VERSION = operator.attrgetter("_version")
 SENT = (
     "an item reads or changes a .grad after it has been reduced and freed, as by a second "
     "backward(). Read it after job.accumulate(). Or pass overlap=False or set TESON_NO_OVERLAP=1, "
@@ -46,18 +46,21 @@ class SentGradient(torch.Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
-    def of(parameter: torch.Tensor) -> torch.Tensor:
-        return torch.Tensor._make_wrapper_subclass(
-            SentGradient,
-            parameter.shape,
-            parameter.stride(),
-            dtype=parameter.dtype,
-            device=parameter.device,
-        )
+    def of(parameter: torch.Tensor, index: int) -> torch.Tensor:
+        """Returns the one for parameter number `index`, which later steps use again."""
+        return _sent(index, Geometry.of(parameter), parameter.device)
 
     @classmethod
     def __torch_dispatch__(cls, *_: Any, **__: Any) -> Any:
         raise Refusal(SENT)
+
+
+@lru_cache(_PLACEHOLDERS_MAX)
+def _sent(_index: int, geometry: Geometry, device: torch.device) -> torch.Tensor:
+    shape, strides, _, dtype = geometry
+    return torch.Tensor._make_wrapper_subclass(
+        SentGradient, shape, strides, dtype=dtype, device=device
+    )
 
 
 class _Seen(NamedTuple):
@@ -118,7 +121,7 @@ class FlatGradients:
         self._shapes = [self._shape_here(each) for each in self._parameters]
         self._sizes = tuple(map(math.prod, self._shapes))
         self._alignment = GPU_ALIGNMENT if self._parameters[0].is_cuda else _ALIGNMENT
-        self._padded_sizes = [size + -size % self._alignment for size in self._sizes]
+        self._padded_sizes = tuple(size + -size % self._alignment for size in self._sizes)
         self._offsets = list(itertools.accumulate(self._padded_sizes, initial=0))
         self.elements = max(self._offsets[-1], _ALIGNMENT)
         # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
@@ -244,9 +247,9 @@ class FlatGradients:
                 self._store(item, bucket)
                 stored.add(bucket)
             if is_freed:
-                first.grad = SentGradient.of(first)
+                first.grad = SentGradient.of(first, bucket.start)
             gradients = self._gradients(bucket)
-            seen[bucket] = _Seen(gradients, list(map(_VERSION, gradients)))
+            seen[bucket] = _Seen(gradients, list(map(VERSION, gradients)))
             if listener and bucket in stored:
                 listener.on_final(self._offsets[bucket.start], self._offsets[bucket.stop])
 
@@ -334,11 +337,12 @@ class FlatGradients:
     def squares(self, total: torch.Tensor) -> list[float]:
         """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and
         without zeros, and so do not depend on the shards."""
-        sizes = self._padded_sizes
-        pieces: list[torch.Tensor] = []
         found: list[torch.Tensor] = []
+        pieces: list[torch.Tensor] = []
         experts = expert_weights()
-        for index, own in enumerate(torch.split(total[: self._offsets[-1]], sizes)):
+        sizes = self._padded_sizes
+        assert total.dtype == torch.float32 and len(total) >= self._offsets[-1]
+        for index, own in enumerate(vectors_at(total.data_ptr(), sizes, total.device)):
             parameter = self._parameters[index]
             if experts and parameter in experts:
                 pieces += self._view(total, index).flatten(1) if sizes[index] else ()

@@ -17,7 +17,7 @@ from teson.launch import NamedObjects, Refusal, Unsupported
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
-from teson.launch.state.isolation import Changes, ItemIsolation
+from teson.launch.state.isolation import ItemIsolation, no_changes
 from teson.launch.state.registry import StateRegistry, UncomparedState
 from teson.launch.state.values import ValueWriter, digest, from_bytes
 
@@ -153,27 +153,21 @@ class StepRunner:
         return "the Trainer" if self.registry.of_type(UncomparedState) else str(claims["call"])
 
     def run_round(
-        self,
-        kind: RoundKind,
-        function: Callable[[int], T],
-        items: list[Any],
-        name: str = "",
-        isolates: bool = True,
+        self, kind: RoundKind, function: Callable[[int], T], items: list[Any], name: str = ""
     ) -> list[T]:
         """Runs a round without gradients, and returns the items' values. Workers may reach one
-        with a `name` from different lines. Unless it `isolates`, items leave the models alone."""
+        with a `name` from different lines."""
         if self.is_local or not items:
             return [function(index) for index in range(len(items))]
         claims: Claims = {"call": name} if name else _claims(kind)
-        watched = self.registry if isolates else StateRegistry()
         call = self._describe(claims)
-        isolation = ItemIsolation(watched.index(), call, may_write=kind == RoundKind.once)
+        isolation = ItemIsolation(self.registry.index(), call, may_write=kind == RoundKind.once)
         effects = self.script.surroundings.side_effects(kind, claims["call"], items)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0)
 
         def run_item(item: Item) -> bytes:
-            with effects.item(item.number) if isolates else nullcontext(Changes()) as report:
+            with effects.item(item.number) as report:
                 with self.locally(key, item.number), isolation.item() as changes:
                     value = None
                     with effects.calling():
@@ -186,7 +180,7 @@ class StepRunner:
             return self.workers.of_shards(found)
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
-        serialized = self.script.run(Round(kind, claims, items, compute, runs_script=isolates))
+        serialized = self.script.run(Round(kind, claims, items, compute))
         values, by_item = zip(*(from_bytes(each, self.workers.device) for each in serialized))
         effects.finish(list(by_item), None if self.script.position.target else observe)
         isolation.merge(list(by_item))
@@ -201,7 +195,20 @@ class StepRunner:
 
     def from_leader(self, value: T, name: str = "") -> T:
         """A cheaper `once` that only returns the leader's `value`."""
-        return self.run_round(RoundKind.once, lambda _: value, [None], name, isolates=False)[0]
+        if self.is_local:
+            return value
+        kind = RoundKind.once
+        claims: Claims = {"call": name} if name else _claims(kind)
+
+        def send(_: Item) -> bytes:
+            subject = f"the value of {self._describe(claims)}"
+            return ValueWriter((value, no_changes()), subject).to_bytes()
+
+        compute = partial(self.sharding.compute_wave, kind, send) if self.sharding else send
+        (serialized,) = self.script.run(Round(kind, claims, [None], compute, runs_script=False))
+        self.script.surroundings.release()
+        found: T = from_bytes(serialized, self.workers.device)[0]
+        return found
 
     def broadcast(self, value: T) -> T:
         """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""

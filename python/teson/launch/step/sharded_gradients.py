@@ -13,7 +13,7 @@ from teson.common.devices import tensor_at
 from teson.common.transfers import Transfers, tree_sum, zeros
 from teson.launch import Refusal
 from teson.launch.runtime.heap import HeapTrimmer
-from teson.launch.state.values import TensorNames
+from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.layouts import Geometry, row_major
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
@@ -128,8 +128,9 @@ class ShardedGradients(FlatGradients):
         self._expect_unsent(index)
         self._news.append((index, isinstance(gradient, RemoteGradient)))
         if not isinstance(gradient, RemoteGradient):
-            gradient = full_tensor(gradient.detach()).to_dense().reshape(-1).to(self._device)
-            gradient = gradient.data  # It holds no other tensor alive.
+            if not is_ordinary(gradient) or gradient.device != self._device:
+                gradient = full_tensor(gradient.detach()).to_dense().to(self._device)
+            gradient = gradient.reshape(-1).data  # It holds no other tensor alive.
         self._own[index] = gradient
         self._new_elements += gradient.numel()
 
@@ -137,7 +138,7 @@ class ShardedGradients(FlatGradients):
         if parameter.grad is None:
             return
         self._add(index, parameter.grad)
-        parameter.grad = SentGradient.of(parameter)
+        parameter.grad = SentGradient.of(parameter, index)
         self._prefetcher.drop_if_large(self._storage(index))  # The lane may need its memory.
         # Usually they go along when the next weights are asked for.
         if self._new_elements > 2 * self._window:

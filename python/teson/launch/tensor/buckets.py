@@ -10,6 +10,7 @@ import torch
 
 from teson.common.devices import tensor_at
 
+_VIEWED_BUFFERS_MAX = 16
 _VIEWED_BUCKETS_MAX = 1024
 _PLACEMENT = operator.attrgetter("layout", "device", "dtype")
 
@@ -32,15 +33,22 @@ def assign_buckets(sizes: tuple[int, ...], alignment: int, capacity: int) -> lis
     return list(map(range, starts, [*starts[1:], len(sizes)]))
 
 
+@functools.lru_cache(_VIEWED_BUFFERS_MAX)
+def vectors_at(
+    address: int, sizes: tuple[int, ...], device: torch.device
+) -> Sequence[torch.Tensor]:
+    """Returns consecutive fp32 vectors over memory that they do not keep alive.
+
+    A view takes as long to make as a small copy, and a buffer usually keeps its address."""
+    return torch.split(tensor_at(address, sum(sizes), torch.float32, device), list(sizes))
+
+
 @functools.lru_cache(_VIEWED_BUCKETS_MAX)
 def views_at(
     address: int, shapes: tuple[torch.Size, ...], device: torch.device
 ) -> list[torch.Tensor]:
-    """Returns consecutive fp32 tensors over memory that they do not keep alive.
-
-    A view takes as long to make as a small copy, and a buffer usually keeps its address."""
-    sizes = [shape.numel() for shape in shapes]
-    vectors = torch.split(tensor_at(address, sum(sizes), torch.float32, device), sizes)
+    """Works like `vectors_at`, for the tensors of one bucket."""
+    vectors = vectors_at.__wrapped__(address, tuple(shape.numel() for shape in shapes), device)
     return [vector.view(shape) for vector, shape in zip(vectors, shapes)]
 
 

@@ -63,7 +63,8 @@ class TrainerRun(UncomparedState):
         self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
         self.counters: list[dict[str, int]] = []  # of TRL, as each microbatch is to see them
-        self.flops_per_token = -1, 0  # with the step in which they were counted
+        self.flops_per_token: int | None = None
+        self._sizes: list[int] = []  # of the kept tensors, when that was counted
         self.losses = collections.deque[torch.Tensor]()
         # Of an item, an evaluation and a checkpoint, while there is one.
         self.calls: list[DeferredCall] | None = None
@@ -168,6 +169,13 @@ class TrainerRun(UncomparedState):
         self.microbatches = microbatches
         self.losses.clear()
         next(self.steps)
+
+    def note_model_size(self) -> None:
+        """Ends a step's round: `flops_per_token` is counted anew if the model has changed."""
+        sizes = list(map(torch.numel, current.runner().registry.index_of_round().names))
+        if sizes != self._sizes:
+            self._sizes = sizes
+            self.flops_per_token = None
 
     def end(self) -> None:
         """Frees the kept names for a later training. Only the modules stay in the job's state."""

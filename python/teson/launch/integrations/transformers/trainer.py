@@ -156,6 +156,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
 
             losses = self._teson_divide(RoundKind.accumulate, compute, batches)
             run.losses = collections.deque(mirrored(losses))
+            run.note_model_size()
             gradient_state._set_sync_gradients(syncs)
         self._teson_check_accumulation()
         return run.losses.popleft()
@@ -206,11 +207,11 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         is_linear = count.__module__ == "transformers.trainer" and isinstance(inputs, Mapping)
         ids = inputs.get(name) if is_linear else None
         tokens = ids.numel() if isinstance(ids, torch.Tensor) else 0
-        if not tokens:
+        if not tokens or not self.is_in_train:
             return count(inputs)
-        if run.flops_per_token[0] != self.state.global_step:
-            run.flops_per_token = self.state.global_step, count(inputs) // tokens
-        return run.flops_per_token[1] * tokens
+        if run.flops_per_token is None:
+            run.flops_per_token = count(inputs) // tokens
+        return run.flops_per_token * tokens
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         """Runs on all workers before a step, and returns the microbatches to train on."""

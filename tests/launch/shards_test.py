@@ -139,7 +139,10 @@ def test_equal_segments_are_compiled_once(case, shapes, options):
         return json.loads(re.search("weights: (.*)", text)[1])
 
     script = SCRIPTS / "equal_layers.py"
-    text = launch(case, "run", [script, shapes], options=options).text()
+    kill = ["kill:replica=0,step=2"] if options else []
+    env = {"TORCHINDUCTOR_CACHE_DIR": str(case.folder / "cache")} if kill else {}
+    text = launch(case, "run", [script, shapes], options=options, inject=kill, env=env).text()
+    assert not kill or "compiled anew: 0" in text, text  # The replacement finds the kernels.
     assert weights(text) == pytest.approx(weights(plain(case, [script, "eager"])), abs=1e-6)
     # The first layer's input needs no gradient, and the fifth has another scale.
     assert "graphs: 3" in text, text

@@ -30,4 +30,5 @@ for batch in job.steps(torch.randn(3, 2, 5, 16)):
     optimizer.step()
     optimizer.zero_grad()
 print("graphs:", torch._dynamo.utils.counters["aot_autograd"]["total"])
+print("compiled anew:", torch._dynamo.utils.counters["inductor"]["fxgraph_cache_miss"])
 print("weights:", torch.cat([each.flatten()[:4] for each in model.parameters()]).tolist())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -175,9 +176,11 @@ class ShardedGradients(FlatGradients):
             lanes = self._item.ranks
             self._dispatcher.reduce(self._parameters[index], piece, lanes, out, transfers)
             transfers.afterwards.append(partial(self._finish, index))
-        for rank, indices in enumerate(offers):
-            for index, is_remote in indices:
-                self._holders.setdefault(index, {})[rank] = is_remote
+        # Workers on the same path make the same offer.
+        for offer, run in itertools.groupby(range(len(offers)), offers.__getitem__):
+            ranks = list(run)
+            for index, is_remote in offer:
+                self._holders.setdefault(index, {}).update(dict.fromkeys(ranks, is_remote))
         busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
         room = self._window  # What is left at the end goes by windows too, since it takes buffers.
         for index in list(self._holders) if busy else sorted(self._left):

@@ -32,7 +32,6 @@ from .layouts import (
     map_tensors,
     on_meta,
     result_like,
-    row_major,
     tensors_in,
 )
 from .shard_group import Owner, ShardedStorage, ShardGroup, StorageRef, ranks_of
@@ -327,9 +326,7 @@ def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
     is_norm = func is _aten._foreach_norm.Scalar
     batches = _by_owner(func, args, lists) if is_norm or not func._schema.returns else []
     if is_norm and batches:
-        norms = _norms(func, [chosen(each) for each in batches], kwargs)
-        by_index = dict(zip(itertools.chain(*batches), norms))
-        return [by_index[index] for index in range(count)]
+        return _norms(func, args, kwargs, batches)
     results: list[torch.Tensor] = []
     written = lists & {index for index, _ in _written_arguments(func)}
     rest = [None if index in lists else each for index, each in enumerate(args)]
@@ -367,17 +364,30 @@ def _by_owner(func: OpOverload, args: Any, lists: set[int]) -> list[list[int]]:
     return list(batches.values())
 
 
-def _norms(func: OpOverload, batches: list[Any], kwargs: Any) -> list[torch.Tensor]:
-    """Returns ordinary tensors, for which each owner sends one vector."""
-    vectors = []
-    for args in batches:
-        first = args[0][0]
-        owner = args[0][0].backing.owners[0]
-        like = row_major((len(args[0]),), on_meta(func, [first], *args[1:], **kwargs)[0].dtype)
-        norms = _run_on(owner, func, args, kwargs, args[0])
-        vectors.append(_result_on(owner, like, {}, first, norms and torch.stack(norms)))
-    fetched = map(ShardedTensor.within, vectors, _bytes_of(vectors))
-    return [norm for vector in fetched for norm in vector.unbind()]
+def _norms(
+    func: OpOverload, args: Any, kwargs: Any, batches: list[list[int]]
+) -> list[torch.Tensor]:
+    """Returns ordinary tensors. Their values take one exchange, however many the owners are."""
+    tensors, *options = args
+    own: list[tuple[int, float]] = []
+    by_kind: dict[object, list[int]] = {}
+    for indices in batches:
+        some = [tensors[index] for index in indices]
+        by_kind.setdefault((some[0].dtype, some[0].device), []).extend(indices)
+        if norms := _run_on(some[0].backing.owners[0], func, [some, *options], kwargs, some):
+            own += zip(indices, torch.stack(norms).tolist())
+
+    values = [0.0] * len(tensors)
+    for index, value in itertools.chain(*tensors[0].backing.group.barrier(own)):
+        values[index] = value
+
+    results: dict[int, torch.Tensor] = {}
+    for indices in by_kind.values():
+        first = tensors[indices[0]]
+        dtype = on_meta(func, [first], *options, **kwargs)[0].dtype
+        vector = torch.tensor([values[index] for index in indices], dtype=dtype, device="cpu")
+        results.update(zip(indices, vector.to(first.device, non_blocking=True).unbind()))
+    return [results[index] for index in range(len(tensors))]
 
 
 def _compute(func: OpOverload, args: Any, kwargs: Any) -> Any:

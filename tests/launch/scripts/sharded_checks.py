@@ -169,5 +169,10 @@ with torch.no_grad():
     nn.init.trunc_normal_(model.down.weight)
     nn.init.orthogonal_(model.experts[0].weight)
 found["writes"] = sha(*model.parameters())
+scales = [1.0, float("inf"), float("nan"), 0.0, 1e-20]
+dtypes = [torch.bfloat16, torch.float32, torch.float64]
+mixed = [p.detach().to(dtypes[n % 3]) * scales[n % 5] for n, p in enumerate(model.parameters())]
+norms = (each for order in (1, 2, float("inf")) for each in torch._foreach_norm(mixed, order))
+found["norms"] = [f"{each.item()!r} {each.dtype}" for each in norms]
 found["generator"] = sha(*map(nn.init.normal_, model.experts.parameters()), torch.rand(4))
 job.once(lambda: pathlib.Path(sys.argv[1]).write_text(json.dumps(found, indent=1)))

@@ -57,23 +57,20 @@ class ItemIsolation:
             "make that change between steps"
         )
 
-    def _marks(self) -> tuple[list[int], list[bool]]:
-        return list(map(VERSION, self._names)), list(map(REQUIRES_GRAD, self._names))
-
     @contextmanager
     def item(self) -> Iterator[Changes]:
         """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
-        marks = self._marks()
+        versions = list(map(VERSION, self._names))
+        trained = list(map(REQUIRES_GRAD, self._names))
         modes = list(map(TRAINING, self._modules))
         norms = list(map(_statistics_of, self._norms))
         changes = no_changes()
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
         yield changes
-        if list(map(TRAINING, self._modules)) != modes:
-            for module, mode in zip(self._modules, modes):
-                if module.training != mode:
-                    module.training = mode
+        for module, mode in zip(self._modules, modes):
+            if module.training != mode:
+                module.training = mode
         for table, order in self._orders:
             _restore_order(table, order)
         for index, (norm, old) in enumerate(zip(self._norms, norms)):
@@ -81,8 +78,7 @@ class ItemIsolation:
                 changes["statistics"][index] = _statistics_of(norm)
                 for key, each in old.items():
                     getattr(norm, key).copy_(each)
-        suspects = zip(self._names, *marks) if self._marks() != marks else ()
-        for index, (tensor, version, is_trained) in enumerate(suspects):
+        for index, (tensor, version, is_trained) in enumerate(zip(self._names, versions, trained)):
             if tensor._version != version:
                 if tensor in vectors:
                     # They follow from the weights, so all items make the same update, as under DDP.

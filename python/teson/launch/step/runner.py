@@ -159,7 +159,7 @@ class StepRunner:
         with a `name` from different lines."""
         if self.is_local or not items:
             return [function(index) for index in range(len(items))]
-        claims: Claims = {"call": name} if name else _claims(kind)
+        claims = _claims(kind, name)
         call = self._describe(claims)
         isolation = ItemIsolation(self.registry.index(), call, may_write=kind == RoundKind.once)
         effects = self.script.surroundings.side_effects(kind, claims["call"], items)
@@ -198,7 +198,7 @@ class StepRunner:
         if self.is_local:
             return value
         kind = RoundKind.once
-        claims: Claims = {"call": name} if name else _claims(kind)
+        claims = _claims(kind, name)
 
         def send(_: Item) -> bytes:
             subject = f"the value of {self._describe(claims)}"
@@ -284,8 +284,10 @@ class StepRunner:
         self.workers.end()
 
 
-def _claims(kind: RoundKind) -> Claims:
+def _claims(kind: RoundKind, name: str = "") -> Claims:
     """Returns what the workers compare to know that they have reached the same call."""
+    if name:
+        return {"call": name}
     frame = caller()
     call = f"job.{kind.name}() at {location(frame)}"
     file = frame.f_code.co_filename.split("/")[-1]

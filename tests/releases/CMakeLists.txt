@@ -27,3 +27,7 @@ foreach(source ${sources})
     set_tests_properties(release.${release}.${name} PROPERTIES LABELS actor TIMEOUT ${teson_hang_seconds})
   endif()
 endforeach()
+
+# This example retries a call only once, so it needs a replacement to start before its last worker has crashed. Its workers crash
+# within milliseconds of each other, and on a busy machine it would lose that race, as it could with its own release.
+target_sources(example_2ccb38d_worker_pool PRIVATE slow_crash.cpp)

@@ -179,12 +179,6 @@ def submit(case, slurm, nodes):
     return slurm.run("sbatch", *options, "--wrap=srun --no-kill sh node.sh")
 
 
-def power_off(slurm, node):
-    # srun has a child that cancels the step if it outlives srun, which a power failure rules out.
-    send(sorted(slurm.processes(node, "srun"))[-1:], signal.SIGKILL)
-    slurm.kill_node(node)
-
-
 def wait_for_release(slurm, run):
     def is_released():
         return not slurm.run("squeue", "--noheader", "--states=RUNNING,PENDING")
@@ -197,7 +191,7 @@ def test_nodes_are_lost_in_turn_under_slurm(case, command):
     run = write_node_script(case, command, "127.0.0.1", "lo")
     with Slurm(5, case.folder) as slurm:
         submit(case, slurm, nodes=5)
-        lose_nodes_in_turn(case, run, lambda node: power_off(slurm, node))
+        lose_nodes_in_turn(case, run, slurm.kill_node)
         wait_for_release(slurm, run)
     assert_undisturbed_weights(case, run, command)
 
@@ -209,7 +203,7 @@ def test_without_a_spare_the_job_of_a_lost_batch_host_is_requeued(case):
     with Slurm(3, case.folder) as slurm:
         job = submit(case, slurm, nodes=2)
         train_on(run, sessions=1)
-        power_off(slurm, "n1")
+        slurm.kill_node("n1")
         lost = time.monotonic()
         (case.folder / "hold").unlink()
         wait_until(lambda: "Restarts=1" in slurm.run("scontrol", "show", "job", job), 12, run.text)

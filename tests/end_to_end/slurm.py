@@ -63,6 +63,17 @@ def children_of(pid):
     return [int(child) for child in pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
+def parent_of(pid):
+    return int(re.search(r"PPid:\s+(\d+)", pathlib.Path(f"/proc/{pid}/status").read_text())[1])
+
+
+def count_ancestors(pid):
+    try:
+        return 1 + count_ancestors(parent_of(pid))
+    except OSError:
+        return 0
+
+
 class Slurm:
     """In the folder `apart`, if there is one, each node has a disk of its own. Each has `gpus` GPUs in gres.conf."""
 
@@ -199,9 +210,10 @@ class Slurm:
                 if words[-3:-1] == ["-N", name]:
                     victims.add(int(entry.name))
                 elif f"SLURMD_NODENAME={name}" in variables:
-                    victims |= {int(entry.name), int(re.search(r"PPid:\s+(\d+)", (entry / "status").read_text())[1])}
-        # None may see another die.
+                    victims |= {int(entry.name), parent_of(entry.name)}
+        # None may see another die. Children go first: the kernel wakes a stopped process group that is orphaned.
+        children_first = sorted(victims, key=count_ancestors, reverse=True)
         for number in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in victims:
+            for pid in children_first:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)

@@ -1,19 +1,22 @@
 """`pip install git+file://…` compiles the last commit in isolation, and the result trains.
 
-SKBUILD_CMAKE_BUILD_TYPE=None makes it faster by compiling without optimization. It is installed
-beside the newest torch, or the release in TESON_TORCH_VERSION.
+A sampled soak compiles without optimization, which is faster. The package is installed beside the
+newest torch, or the release in TESON_TORCH_VERSION.
 """
 
 import os
 import tempfile
 
 import pytest
+from sweeps import IS_WHOLE
 from user import SOURCE, User, has_every_source_file, run
 
 pytestmark = pytest.mark.soak
 
 
-def test_pip_installs_from_git():
+def test_pip_installs_from_git(monkeypatch):
+    if not IS_WHOLE:
+        monkeypatch.setenv("SKBUILD_CMAKE_BUILD_TYPE", "None")
     with tempfile.TemporaryDirectory() as home:
         user = User(home)
         # Git refuses another user's repository.

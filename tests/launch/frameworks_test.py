@@ -43,6 +43,7 @@ OFFLINE = ENVIRONMENT | {
     **{"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "DO_NOT_TRACK": "true"},
     **{"MLFLOW_DISABLE_TELEMETRY": "true", "AWS_EC2_METADATA_DISABLED": "true"},
     **{"NO_GCE_CHECK": "true", "HF_DATASETS_CACHE": "cache", "MODELSCOPE_CACHE": "cache"},
+    "PYTHONDONTWRITEBYTECODE": "",  # pip compiles nothing, since most modules are never imported.
 }
 KILLED = {"replicas": 2, "inject": ["kill:replica=0,step=3"]}
 
@@ -64,7 +65,8 @@ def environment(name):
         if not (folder / "pins").exists() or (folder / "pins").read_text() != PINS[name]:
             python = newer_python() if name == "axolotl" else PYTHON
             subprocess.check_call([python, "-m", "venv", "--clear", folder])
-            subprocess.check_call([folder / "bin/pip", "install", "-q", *PINS[name].split()])
+            install = [folder / "bin/pip", "install", "-q", "--no-compile"]
+            subprocess.check_call([*install, *PINS[name].split()])
             (folder / "pins").write_text(PINS[name])
     return folder / "bin"
 

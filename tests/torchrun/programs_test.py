@@ -39,7 +39,12 @@ def install(name):
             pytest.skip(f"{name} cannot be installed: {done.stderr[-300:]}")
         shutil.copy(wanted, installed)
     shared = f":{frameworks}" if name in ("litgpt", "torchtitan") else ""
-    return {"PYTHONPATH": f"{PROGRAMS}:{folder}{shared}", "KILL": 1, "HF_HUB_OFFLINE": 1}
+    return {
+        "PYTHONPATH": f"{PROGRAMS}:{folder}{shared}",
+        "PYTHONDONTWRITEBYTECODE": "",  # pip has compiled nothing.
+        "KILL": 1,
+        "HF_HUB_OFFLINE": 1,
+    }
 
 
 @pytest.mark.parametrize("name", RESUMES)

@@ -263,7 +263,7 @@ std::string format_summary(const Summary& summary, std::size_t failures_max) {
       {"this session", ""},
       {"  time", time_text(summary.seconds)},
       {counts_samples ? "  samples a second" : "  tokens a second",
-       lacks_tokens ? no_data : console::format_count(summary.tokens_per_s)},
+       summary.tokens_per_s > 0 ? console::format_count(summary.tokens_per_s) : no_data},
       {"  replicas", fmt::format("{}", summary.replicas)},
       {"  workers", workers_text(summary)},
       {"  steps lost", fmt::format("{}", summary.steps_lost)},

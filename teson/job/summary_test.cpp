@@ -100,6 +100,13 @@ TEST(Summary, says_what_people_want_to_know) {
   EXPECT_THAT(format_summary(failed), HasSubstr("failed: replica 1: exit code 3 [31m\n"));
 }
 
+TEST(Summary, a_session_too_short_to_be_timed_shows_no_rate) {
+  Summary summary = example();
+  EXPECT_THAT(format_summary(summary), HasSubstr("tokens a second"));
+  summary.tokens_per_s = 0;
+  EXPECT_THAT(format_summary(summary), testing::Not(HasSubstr("tokens a second")));
+}
+
 TEST(Summary, many_failures_are_counted_not_listed) {
   Summary summary = example();
   summary.failures.assign(1000, summary.failures[0]);

@@ -104,8 +104,9 @@ void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
   if (parameters == 0 || std::exchange(model_told_, true)) return;
   utilization_ = plan::Utilization(config_, parameters, device);
   if (is_checking()) return;
-  console_.message(
-      fmt::format("model:  {} parameters", console::format_count(static_cast<double>(parameters))));
+  console_.message(fmt::format("model:  {} {}",
+                               console::format_count(static_cast<double>(parameters)),
+                               job::is_script(config_) ? "trainable parameters" : "parameters"));
 }
 
 void RunJournal::resumed(std::int64_t step, const std::string& checkpoint) {

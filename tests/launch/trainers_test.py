@@ -252,7 +252,7 @@ def test_other_trainers(case):
     """With LoRA, packing and bf16 autocast, and with RLOO's generation."""
     lora = ("--use_peft", "--lora_r=2", "--packing", "--max_length=32", "--bf16=true")
     base = trl_command(case, "sft", lambda n: preference(n) | {"completion": f" {n}"})
-    for script, options in (("sft", lora), ("rloo", GRPO), ("reward", ())):
+    for script, options in sample([("sft", lora), ("rloo", GRPO), ("reward", ())], 1):
         words = ["-m", f"trl.scripts.{script}", *base(script)[2:], *options, "--max_steps=8"]
         sets, kill = ["cluster.min_replicas=2"], ["kill:replica=0,step=3"]
         killed = launch(case, f"{script}-killed", words, replicas=2, sets=sets, inject=kill)

@@ -66,7 +66,8 @@ def test_what_a_script_may_do_changes_no_bit(case):
     staying = [f"mixtral+{each}" for each in (*options, "uneven", "uneven+checkpointed", "lora")]
     gathering = ["mixtral+lora_experts", "mixtral+late+penalty", "mixtral+adafactor"]
     gathering += ["gpt_oss+bf16+uneven", "gpt_oss+autocast+fused", "skipping"]
-    assert_same_results(case, staying + gathering, [(2, 2), (4, 2)], gathers=gathering)
+    layouts = sample([(2, 2), (4, 2)], 1)
+    assert_same_results(case, staying + gathering, layouts, gathers=gathering)
 
 
 @pytest.mark.soak

@@ -1,7 +1,7 @@
 // Linked into a program, this makes each of its aborts take a second, as a core dump might.
-#include <unistd.h>
-
 #include <csignal>
+
+#include <unistd.h>
 
 namespace {
 

@@ -60,6 +60,12 @@ def assert_no_step_was_repeated(run):
     assert steps == list(range(1, len(steps) + 1)), steps
 
 
+def assert_losses_are_the_scripts(case, run):
+    for line in run.lines("metrics.jsonl"):
+        of_groups = [float(path.read_text()) for path in case.folder.glob(f"loss{line['step']}-*")]
+        assert pytest.approx(line["loss"]) in of_groups, line
+
+
 @pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_only_the_failed_group_restarts_and_starting_over_is_stopped(case):
@@ -83,6 +89,34 @@ def test_only_the_failed_group_restarts_and_starting_over_is_stopped(case):
     first, second = weights(expect(run, 0, "by torchft's count").text())
     assert first == second and run.summary()["steps"] == last, run.text()
     expect(start(case, "--replicas=2", DDP, "out", name="ddp"), 2, "uses torchft")
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_a_group_survives_another_that_dies_in_mid_step(case):
+    run = start(case, "--replicas=2", *GROUPS)
+    trains_with(run, 2)
+    (case.folder / "die1").touch()
+    rejoined(run, 1)
+    assert (case.folder / "aborted0").exists()
+    (case.folder / f"last{trains_with(run, 2) + 20}").touch()
+    first, second = weights(expect(run, 0).text())
+    assert first == second
+    assert [failure["replica"] for failure in run.summary()["failures"]] == [1], run.text()
+    assert_no_step_was_repeated(run)
+    assert_losses_are_the_scripts(case, run)
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_an_error_that_aborts_every_step_is_named(case):
+    (case.folder / "broken").touch()
+    run = start(case, "--replicas=2", *GROUPS)
+    run.wait_text("torchft has aborted 5 steps in a row")
+    (case.folder / "broken").unlink()
+    (case.folder / f"last{trains_with(run, 2) + 20}").touch()
+    expect(run, 0, "The last error: no route to the peer")
+    assert_losses_are_the_scripts(case, run)
 
 
 @pytest.mark.usefixtures("torchft")

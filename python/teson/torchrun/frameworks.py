@@ -154,6 +154,8 @@ def _adapt_torchft(saves: Saves, module: Any) -> None:
     def should_commit(self: Any, *args: Any, **keywords: Any) -> Any:
         if commits := plain_should_commit(self, *args, **keywords):
             saves.link.guarded(saves.steps.on_torchft_commit, self.current_step())
+        else:
+            saves.link.guarded(saves.steps.on_torchft_abort, self.errored())
         return commits
 
     manager.__init__ = init
@@ -161,7 +163,30 @@ def _adapt_torchft(saves: Saves, module: Any) -> None:
         manager.should_commit = should_commit
 
 
+def _let_torchft_survive(saves: Saves, module: Any) -> None:
+    """After a failed all-reduce, the communication hook of torchft 0.2 has no future to return,
+    and raises. So a group that dies in mid-step would take all the others with it."""
+    if not saves.link.job["options"]["replicas"]:
+        return
+    plain_hook = module.DistributedDataParallel._comm_hook
+
+    @functools.wraps(plain_hook)
+    def hook(state: Any, bucket: Any) -> Any:
+        try:
+            return plain_hook(state, bucket)
+        except (AssertionError, AttributeError):  # The step's later buckets raise the second.
+            if not state.errored():
+                raise
+        # The manager knows of the error, and will not commit these gradients.
+        future = module.torch.futures.Future()
+        future.set_result(bucket.buffer())
+        return future
+
+    module.DistributedDataParallel._comm_hook = staticmethod(hook)
+
+
 ADAPTERS = {
+    "torchft.ddp": _let_torchft_survive,
     "torchft.manager": _adapt_torchft,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,
     "pytorch_lightning.trainer.trainer": _adapt_lightning,

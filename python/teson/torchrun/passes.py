@@ -110,7 +110,7 @@ class Passes:
         scaler.step = step
 
     def end(self) -> None:
-        """An optimizer has used the gradients."""
+        """An optimizer has used the gradients, or torchft has discarded them."""
         self._passes_per_update = max(self._passes_per_update, self.seen.backward_passes)
         self._calls_per_update = max(self._calls_per_update, self.seen.calls)
         self._passes_since_update = 0

@@ -35,6 +35,7 @@ _ROUND_STEPS = 16  # as in resume_check.cpp
 # If a script has left its state alone between so many steps, one spot sample a step is enough.
 _STEADY_STEPS = 256
 _VERDICT_SECONDS = 600  # Another rank's first step may depend on what follows this one's.
+_ABORTS_BEFORE_WARNING = 5
 
 
 @dataclass(eq=False)
@@ -93,6 +94,7 @@ class Steps:
         self._last_time: float | None = None
         self._has_optimizer = False
         self._hand_written: Any = None
+        self._aborts = 0  # of torchft, since its last commit
 
     def install(self) -> None:
         import torch
@@ -158,7 +160,19 @@ class Steps:
         if self._hand_written and update and self._digests(update.before) != self.state():
             self._after_update(self._hand_written)
 
+    def on_torchft_abort(self, error: Exception | None) -> None:
+        """Keeps the discarded passes out of the next step's loss."""
+        self.passes.end()
+        self._aborts += 1
+        if self._aborts == _ABORTS_BEFORE_WARNING and error:  # Other ranks may have the error.
+            cause = str(error).partition("\n")[0]
+            self._link.warn(
+                f"torchft has aborted {self._aborts} steps in a row, and keeps trying. Check that "
+                f"the groups can reach each other. The last error: {cause}"
+            )
+
     def on_torchft_commit(self, step: int) -> None:
+        self._aborts = 0
         self._link.join(Claim.TRAINS)
         own = {"torchft_step": step, "rate": None, "by": "torchft"}
         self._report(self.passes.fingerprint() | own)

@@ -1,7 +1,10 @@
 """A torchft script. Like torchft's own example, it never calls init_process_group.
-It ends after step N if there is a file lastN, and reads its checkpoint only if told to."""
+It ends after step N if there is a file lastN, and reads its checkpoint only if told to.
+If there is a file dieN, group N dies between a step's quorum and its all-reduce.
+While there is a file broken, every step fails."""
 
 import os
+import signal
 import socket
 import sys
 import time
@@ -28,13 +31,25 @@ manager = torchft.Manager(
 if "resume" in sys.argv:
     for part, state in zip((net, manager), torch.load("state.pt")):
         part.load_state_dict(state)
-model = torchft.DistributedDataParallel(manager, net)
+model = torchft.DistributedDataParallel(manager, net, bucket_cap_mb=1e-5)  # two buckets
 optimizer = torchft.Optimizer(manager, torch.optim.SGD(net.parameters(), 0.1))
 while not Path(f"last{manager.current_step()}").exists():
     optimizer.zero_grad()
+    if (order := Path(f"die{group}")).exists():
+        order.unlink()
+        manager.wait_quorum()
+        signal.raise_signal(signal.SIGKILL)
     x = torch.randn(8, 16)
-    (model(x) - x.sin()).square().mean().backward()
+    loss = (model(x) - x.sin()).square().mean()
+    loss.backward()
+    if Path("broken").exists():
+        manager.report_error(OSError("no route to the peer"))
+    before = manager.current_step()
     optimizer.step()
+    if manager.current_step() == before:
+        Path(f"aborted{group}").touch()
+    else:
+        Path(f"loss{manager.current_step()}-{group}").write_text(str(loss.item()))
     if manager.current_step() % 5 == 0 and manager.participating_rank() == 0:
         torch.save([net.state_dict(), manager.state_dict()], "state.pt")
     time.sleep(0.2)

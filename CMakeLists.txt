@@ -1,5 +1,7 @@
 cmake_minimum_required(VERSION 3.25)
-project(teson VERSION 0.3.0 LANGUAGES CXX)
+project(teson VERSION 0.5.0 LANGUAGES CXX)
+# In the form of PEP 440. It is empty only in the commit of a release.
+set(teson_version_suffix ".dev0")
 
 option(TESON_WITH_TORCH "Build the training half (needs libtorch)" ON)
 option(TESON_BUILD_TESTS "Build the tests" ${PROJECT_IS_TOP_LEVEL})

@@ -75,10 +75,11 @@ def torch_requirement() -> str:
 def dynamic_metadata(_settings: object, _project: object) -> dict[str, object]:
     cmake = (ROOT / "CMakeLists.txt").read_text(encoding="utf-8")
     (version,) = re.findall(r"project\(teson VERSION ([\d.]+)", cmake)
+    (suffix,) = re.findall(r'set\(teson_version_suffix "(.*)"', cmake)
     others = (ROOT / "python/teson/prepare/requirements.txt").read_text().splitlines()
     hf = (ROOT / "python/teson/hf/requirements.txt").read_text().splitlines()
     return {
-        "version": version,
+        "version": version + suffix,
         "dependencies": [torch_requirement(), *others],
         "optional-dependencies": {"hf": hf},
     }

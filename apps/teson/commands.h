@@ -15,6 +15,9 @@ class App;
 
 namespace teson::apps {
 
+/// Such as "0.5.0.dev0 (8afae632)". cmake/Version.cmake defines it.
+extern const char* const version_text;
+
 using cluster::ExitStatus;
 
 /// Each adds one subcommand; running it sets `status` to an ExitStatus.

@@ -154,7 +154,7 @@ Result<void> check_nodes(const DevicesArguments& arguments) {
 
 Result<void> check_devices() {
   TESON_TRY(const std::string devices, cluster::ask_worker({"devices"}));
-  fmt::print("teson {}\n{}\n\n", TESON_VERSION, devices);
+  fmt::print("teson {}\n{}\n\n", version_text, devices);
   std::fflush(stdout);
   const auto gpus = static_cast<unsigned>(cluster::count_gpus(devices));
   if (gpus == 0) return fail(ErrorKind::invalid, "there is no GPU to test; see docs/gpu.md");

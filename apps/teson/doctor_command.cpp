@@ -109,7 +109,7 @@ void check_schedulers(Checkup& checkup) {
 int run_doctor(const fs::path& folder) {
   Checkup checkup;
   checkup.show("teson",
-               fmt::format("{} in '{}'", TESON_VERSION, cluster::program_folder().string()));
+               fmt::format("{} in '{}'", version_text, cluster::program_folder().string()));
   checkup.show("system", describe_system());
   checkup.show("python", answer_of({data::choose_python(""), "-c", package_listing}));
   const auto devices = cluster::ask_worker({"devices"}, doctor_answer_max);

@@ -49,7 +49,7 @@ int run(int argc, char** argv) {
       "Fault-tolerant, deterministic training of large language models.\n"
       "Exit status: 0 success, 1 failure, 2 usage or configuration error, 130 interrupted.",
       "teson"};
-  app.set_version_flag("--version", TESON_VERSION);
+  app.set_version_flag("--version", teson::apps::version_text);
   app.require_subcommand(1);
   bool verbose = false;
   app.add_flag("-v,--verbose", verbose,

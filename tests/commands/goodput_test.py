@@ -131,7 +131,9 @@ def test_a_launched_script_that_loses_its_only_replica(case):
     page_of(case, run)
 
 
-@pytest.mark.parametrize("release", ["2ccb38d", "8c7a1da", "d91eebb", "24ba1a2f", "861df3c6"])
+@pytest.mark.parametrize(
+    "release", ["2ccb38d", "8c7a1da", "d91eebb", "24ba1a2f", "861df3c6", "8afae632"]
+)
 def test_the_report_of_a_stored_run(case, release):
     with tarfile.open(next((RELEASES / release).glob("run*.tar.*"))) as archive:
         archive.extractall(case.folder)

@@ -18,6 +18,7 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "teson/actor/host_agent.h"
+#include "teson/actor/log_relay.h"
 #include "teson/actor/proc.h"
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
@@ -129,6 +130,7 @@ Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, bool listen
     });
   };
   options.say = say;
+  options.launcher = actor::relaying_launcher();
   return actor::HostServer::start(std::move(options));
 }
 
@@ -149,14 +151,20 @@ class Deputy {
   void look(const std::string& owner) {
     if (!owner.empty() && address_.empty())
       address_ = cluster::successor_address(owner).value_or("");
+    if (!owner.empty()) may_claim_until_ = now() + cluster::LeaseWatch::claim_window;
     // Thousands of agents should not keep a file server busy while all is well.
     if (owner.empty() || !lease_.has_seen_holder()) lease_.look();
+  }
+  // A new session does not know of this agent before it joins, and so expects no claim from it.
+  void on_new_owner() {
+    if (!knows_successor()) may_claim_until_ = {};
   }
   bool knows_successor() const { return lease_.has_seen_holder() && lease_.is_of_successor(); }
   bool awaits_successor() const { return knows_successor() && lease_.is_held(); }
 
   // It returns only if the lease is not to be had, or with an error.
   Result<void> try_takeover(std::unique_ptr<actor::HostServer>& server) {
+    if (now() > may_claim_until_) return {};
     const auto claimed =
         lease_.has_seen_holder() && !address_.empty() ? lease_.claim() : std::nullopt;
     if (!claimed) return {};
@@ -173,6 +181,7 @@ class Deputy {
   const job::RunPaths paths_;
   cluster::LeaseWatch lease_{paths_};
   std::string address_;
+  Instant may_claim_until_{};
 };
 
 // What ends this agent. Of those that a run has started it is the run alone.
@@ -216,14 +225,17 @@ int run(const HostArguments& arguments) {
   Instant owner_seen = now();
   const timespec interval{.tv_sec = look_interval.count(), .tv_nsec = 0};
   while (!leaves || server->is_busy()) {
-    const auto owner =
-        given ? Result<Owner>(*given) : find_owner(arguments, deputy.knows_successor());
+    // While it has a controller, it leaves the run folder alone, since that may stall.
+    Result<Owner> owner = given.value_or(served);
+    if (!given && !(server && server->has_owner()))
+      owner = find_owner(arguments, deputy.knows_successor());
     if (owner && *owner != served) {
       server.reset();
       auto started = serve(*owner, listens, leaves, job_status);
       if (!started) return report(started.error().in(listens ? "--listen" : "--join"));
       server = std::move(*started);
       served = *owner;
+      deputy.on_new_owner();
     } else if (!owner && !server && owner.error().message != problem) {
       problem = owner.error().message;
       say(fmt::format("no run goes on in '{}' yet ({}); trying on", arguments.join, problem));

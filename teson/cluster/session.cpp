@@ -150,7 +150,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
     end = controller.run();
     time_is_over = controller.time_is_over();
     if (controller.wants_requeue()) sequel = Sequel::requeue;
-    target.has_lost_host |= controller.has_lost_host();
+    target.has_lost_host |= controller.host_lost_at().has_value();
     target.controller = nullptr;
   }
   target.lease.reset();
@@ -231,7 +231,8 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
   checkpoint::stop_bucket_requests_with(target.preparation.get_token());
   const job::RunPaths paths{job::run_dir(config)};
   target.queue.set_guard([&target] {
-    if (target.lease) target.lease->confirm();
+    if (target.lease && target.controller != nullptr)
+      target.lease->confirm(target.controller->host_lost_at());
   });
   if (claimed) {
     target.lease.emplace(*claimed);

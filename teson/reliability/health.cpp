@@ -134,6 +134,16 @@ std::optional<Finding> judge_kernel_message(std::string_view message) {
   return std::nullopt;
 }
 
+std::vector<Finding> examine_disk(const std::filesystem::path& folder) {
+  struct statvfs disk{};
+  if (::statvfs(folder.c_str(), &disk) != 0)
+    return {{true, fmt::format("'{}' cannot be read", folder.string())}};
+  if ((disk.f_flag & ST_RDONLY) != 0)
+    return {{true, fmt::format("'{}' cannot be written to", folder.string())}};
+  if (disk.f_bavail * disk.f_frsize >= room_bytes) return {};
+  return {{true, fmt::format("the disk of '{}' is full: less than 1 GB is free", folder.string())}};
+}
+
 Examination::Examination(std::filesystem::path folder, Duration log_age)
     : folder_(std::move(folder)),
       log_begin_(now() - log_age),
@@ -184,15 +194,7 @@ std::vector<Finding> Examination::look() {
     look_at_amd_gpus(of_gpus_);
   }
   findings.insert(findings.end(), of_gpus_.begin(), of_gpus_.end());
-  struct statvfs disk{};
-  if (::statvfs(folder_.c_str(), &disk) != 0) {
-    findings.push_back({true, fmt::format("'{}' cannot be read", folder_.string())});
-  } else if ((disk.f_flag & ST_RDONLY) != 0) {
-    findings.push_back({true, fmt::format("'{}' cannot be written to", folder_.string())});
-  } else if (disk.f_bavail * disk.f_frsize < room_bytes) {
-    findings.push_back(
-        {true, fmt::format("the disk of '{}' is full: less than 1 GB is free", folder_.string())});
-  }
+  if (!folder_.empty()) std::ranges::copy(examine_disk(folder_), std::back_inserter(findings));
   struct timex clock{};
   if (::adjtimex(&clock) == TIME_ERROR)
     findings.push_back({false,

@@ -22,12 +22,15 @@ struct Finding {
 /// driver (Xid) need what is from NVIDIA's catalogue of them.
 std::optional<Finding> judge_kernel_message(std::string_view message);
 
+/// Whether the disk of a folder is full or unusable. It waits for a file server.
+std::vector<Finding> examine_disk(const std::filesystem::path& folder);
+
 /// Looks at the machine that it is on, once or again and again: at its kernel's log, memory, clock
 /// and AMD's GPUs, and at the disk of a folder. A look takes milliseconds and changes nothing. One
 /// thread at a time.
 class Examination {
  public:
-  /// `log_age`: how far back messages of the kernel count.
+  /// `log_age`: how far back messages of the kernel count. With an empty `folder`, no disk does.
   Examination(std::filesystem::path folder, Duration log_age);
   /// All that is to be said by now. What was found several times is there once.
   std::vector<Finding> look();

@@ -12,6 +12,7 @@ import contextlib
 import json
 import multiprocessing
 import os
+import signal
 import socket
 import sys
 import time
@@ -27,6 +28,8 @@ _PAIR_SECONDS = 20  # and five times what the node has needed alone
 _EXIT_SECONDS = 2
 _REPEATS = 8
 _ELEMENTS = {"gloo": 1 << 20, "nccl": 1 << 25}
+# How torch names the results that NCCL gives for a dead path. A lack of GPU memory has another.
+_NETWORK_ERRORS = ("ncclRemoteError", "ncclSystemError")
 
 Fields = dict[str, Any]
 
@@ -64,7 +67,9 @@ def _run_rank(setup: Fields, order: Fields, local_rank: int, results: Connection
     try:
         result = _measure(setup, order, local_rank)
     except Exception as error:
-        result = {"error": f"{type(error).__name__}: {error}".splitlines()[0]}
+        is_fault = order["is_pair"] and any(name in str(error) for name in _NETWORK_ERRORS)
+        text = f"{type(error).__name__}: {error}".splitlines()[0]
+        result = {"fault" if is_fault else "error": text}
     results.send(result)
     if "rate" in result:
         with contextlib.suppress(RuntimeError):
@@ -73,6 +78,8 @@ def _run_rank(setup: Fields, order: Fields, local_rank: int, results: Connection
 
 def _test(setups: list[Fields], order: Fields, seconds: float) -> Fields:
     """Returns the first fault or error of any rank, or else a rate in bytes per second."""
+    # Both nodes of a pair have passed alone, so their libraries and settings work.
+    order = order | {"is_pair": order["world_size"] > len(setups)}
     context = multiprocessing.get_context("fork")
     results, sender = context.Pipe(duplex=False)
     ranks = [
@@ -86,12 +93,18 @@ def _test(setups: list[Fields], order: Fields, seconds: float) -> Fields:
     def has_crashed() -> bool:
         return any(rank.exitcode for rank in ranks)
 
+    def has_watchdog_aborted() -> bool:
+        has_aborted = any(rank.exitcode == -signal.SIGABRT for rank in ranks)
+        return has_aborted and order["backend"] == "nccl"
+
     for _ in ranks:
         while not (results.poll(1) or has_crashed() or time.monotonic() > deadline):
             pass
         result = {"fault": f"the test hangs for {seconds:.0f} s"}
         if results.poll():
             result = results.recv()
+        elif order["is_pair"] and has_watchdog_aborted():
+            result = {"fault": "NCCL's watchdog aborts the test"}
         elif has_crashed():
             result = {"error": "the test has crashed"}
         if "rate" not in result:

@@ -14,6 +14,7 @@ namespace teson::cluster {
 namespace {
 
 constexpr std::int64_t remembered_seconds = std::int64_t{24} * 3600;
+constexpr Duration bad_hosts_patience = std::chrono::seconds(2);
 constexpr std::size_t bad_hosts_bytes_max = 16 << 20;
 constexpr std::size_t reason_bytes_max = 500;
 
@@ -40,12 +41,16 @@ std::map<std::string, BadHosts::Entry> parse_bad_hosts(std::string_view text) {
   return entries;
 }
 
-BadHosts::BadHosts(const job::RunPaths& paths, const char* name) : file_(paths.dir / name) {
+BadHosts::BadHosts(const job::RunPaths& paths, const char* name, StorageThread* storage)
+    : file_(paths.dir / name) {
   reload();
+  storage_ = storage;  // only now, since the first read must not be skipped
 }
 
 void BadHosts::reload() {
-  if (is_saved_) entries_ = parse_bad_hosts(read_file(file_, bad_hosts_bytes_max).value_or(""));
+  const auto read = [file = file_] { return read_file(file, bad_hosts_bytes_max).value_or(""); };
+  const auto text = storage_ != nullptr ? storage_->call(read, bad_hosts_patience) : read();
+  if (text && *is_saved_) entries_ = parse_bad_hosts(*text);
   std::erase_if(entries_, [oldest = wall_seconds() - remembered_seconds](const auto& entry) {
     return entry.second.seconds < oldest;
   });
@@ -88,9 +93,13 @@ Result<void> BadHosts::save() {
   std::string text;
   for (const auto& [host, entry] : entries_)
     text += fmt::format("{}\t{}\t{}\t{}\n", host, entry.seconds, entry.step, entry.reason);
-  auto written = write_file_atomic(file_, text);
-  is_saved_ = written.has_value();
-  return written;
+  const auto write = [file = file_, text, is_saved = is_saved_] {
+    auto written = write_file_atomic(file, text);
+    *is_saved = written.has_value();
+    return written;
+  };
+  if (storage_ == nullptr) return write();
+  return storage_->call(write, bad_hosts_patience).value_or(Result<void>());
 }
 
 }  // namespace teson::cluster

@@ -3,11 +3,13 @@
 #include <cstdint>
 #include <filesystem>
 #include <map>
+#include <memory>
 #include <set>
 #include <string>
 #include <string_view>
 
 #include "teson/base/error.h"
+#include "teson/base/storage_thread.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::cluster {
@@ -22,8 +24,12 @@ class BadHosts {
     std::string reason;
   };
 
+  static constexpr const char* file_name = "bad_hosts.tsv";
+
   /// Reads the run's file. Damaged lines are skipped: such a host only gets another chance.
-  explicit BadHosts(const job::RunPaths& paths, const char* name = "bad_hosts.tsv");
+  /// With `storage`, later calls go by memory while that stalls, and their changes are saved later.
+  explicit BadHosts(const job::RunPaths& paths, const char* name = file_name,
+                    StorageThread* storage = nullptr);
 
   /// Forgets hosts whose day is over, or whose lines the user has deleted.
   void reload();
@@ -41,9 +47,10 @@ class BadHosts {
  private:
   Result<void> save();
 
+  StorageThread* storage_ = nullptr;
   std::filesystem::path file_;
   std::map<std::string, Entry> entries_;
-  bool is_saved_ = true;
+  std::shared_ptr<bool> is_saved_ = std::make_shared<bool>(true);  ///< set by the storage's task
 };
 
 /// Reads lines of HOST, SECONDS, STEP and REASON, separated by tabs.

@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/actor/log_relay.h"
 #include "teson/base/random.h"
 #include "teson/cluster/choose_workers.h"
 #include "teson/cluster/resume.h"
@@ -152,6 +153,7 @@ Controller::Controller(const job::Config& config, job::RunFolder& folder,
       config.cluster.replicas > 1 ? 1 : hosts.count,
       job::read_event_records(run_.paths.events()).value_or(std::vector<job::EventRecord>()),
       now()};
+  if (hosts.is_takeover) host_lost_at_ = now();
   if (options_.time_limit) parts_.stops.end_after(*options_.time_limit);
 }
 
@@ -169,10 +171,10 @@ Result<void> Controller::start() {
   actor::SystemOptions options;
   options.on_actor_failure = queue_.relay(&Controller::on_actor_failure, this);
   options.on_host_lost = queue_.relay([this](const std::string& why) {
-    has_lost_host_ = true;
+    host_lost_at_ = now();
     if (!run_.is_ending) run_.journal.warning(why);
   });
-  options.launcher = options_.launcher;
+  options.launcher = options_.launcher ? options_.launcher : actor::relaying_launcher();
   options.host_heartbeat = run_.timeouts().ping();
   options.host_heartbeat_advice = fmt::format(" ({})", quorum::timeout_advice);
   workers_.open_system(std::move(options));
@@ -311,7 +313,8 @@ void Controller::tick() {
   if (profile_ && profile_->is_due()) finish_profile();
   run_.journal.tick();
   if (options_.mirror != nullptr) tick_mirror();
-  if (folder_.is_in_place()) return parts_.stops.enforce_grace(now);
+  run_.is_folder_stalled = folder_watch_.tick();
+  if (folder_watch_.is_in_place()) return parts_.stops.enforce_grace(now);
   parts_.stops.end_at_once(
       {.reason =
            fmt::format("'{}' was moved or removed while the run went on: start it again with the "
@@ -375,6 +378,7 @@ void Controller::finish() {
     queue_.run_until(now() + last_tick_interval);
   if (profile_) finish_profile();
   if (workers_.exist()) workers_.mesh().stop();
+  if (run_.is_folder_stalled) run_.journal.warning("the last records wait for the run folder");
   if (workers_.hosts()) {
     workers_.hosts()->copies().wait();
     queue_.run_until(now());  // what is to be said of them
@@ -406,7 +410,8 @@ void Controller::record(const std::vector<job::StepReport>& reports) {
   for (const job::StepReport& report : reports)
     run_.journal.committed(report);
   if (options_.mirror != nullptr && !reports.empty())
-    options_.mirror->recorded(reports.back().step.step);
+    run_.journal.storage().post(
+        std::bind_front(&RunMirror::recorded, options_.mirror, reports.back().step.step));
 }
 
 void Controller::on_signal(int signal) {
@@ -438,8 +443,10 @@ void Controller::on_committed(const job::StepReport& report) {
   run_.step = std::max(run_.step, step.step);
   run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
-  workers_.keep_standbys(report.replica);
+  if (!run_.is_folder_stalled) workers_.keep_standbys(report.replica);
   parts_.stops.budget().committed(step.step, step.seconds, report.committed);
+  // A worker of `teson launch` would wait within its step, to write the checkpoint's witness.
+  if (run_.is_folder_stalled && job::is_script(run_.config) && !supervisor_) return;
   const bool is_validating = evaluation_ && evaluation_->is_busy();
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed, is_validating))
     workers_.checkpoint_now();

@@ -9,6 +9,7 @@
 #include "teson/cluster/control/checkpoint_timer.h"
 #include "teson/cluster/control/evaluation.h"
 #include "teson/cluster/control/fault_injector.h"
+#include "teson/cluster/control/folder_watch.h"
 #include "teson/cluster/control/lighthouse_link.h"
 #include "teson/cluster/control/mesh_workers.h"
 #include "teson/cluster/control/parts.h"
@@ -51,7 +52,8 @@ class Controller {
   bool time_is_over() const { return parts_.stops.time_is_over(); }
   /// Whether it was stopped in order to go on in another allocation.
   bool wants_requeue() const { return parts_.stops.wants_requeue(); }
-  bool has_lost_host() const { return has_lost_host_; }
+  /// When it last lost a host. A takeover begins with such a loss.
+  std::optional<Instant> host_lost_at() const { return host_lost_at_; }
 
   /// From the queue: one of job::run_signals has come.
   void on_signal(int signal);
@@ -89,11 +91,12 @@ class Controller {
   std::set<std::string> damaged_;   ///< checkpoints that were told of; many ranks may report one
   std::int64_t resumed_epoch_ = 0;  ///< the last one that began from a checkpoint
   std::uint64_t incarnation_ = 0;   ///< of the newest commit
-  bool has_lost_host_ = false;
+  std::optional<Instant> host_lost_at_;
 
   // Each uses only those above it.
   MeshWorkers workers_;
   RunContext run_;
+  FolderWatch folder_watch_{folder_, run_.journal};
   Parts parts_{run_};
   FaultInjector injector_;
   BucketProbes bucket_probes_{parts_, workers_};

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/control/node_shortage.h"
+#include "teson/reliability/infiniband_ports.h"
 
 namespace teson::cluster {
 
@@ -43,6 +44,7 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
   if (is_order) hosts_[Reason::ordered_out].insert(host);
   add(host, Reason::unhealthy);
   if (is_order) return;
+  if (evidence.starts_with(reliability::port_down_text)) dead_ports_[host] = evidence;
   std::string symptom = evidence;  // without measurements, and numbers of GPUs and hosts
   std::erase_if(symptom, [](char letter) { return letter >= '0' && letter <= '9'; });
   auto& alike = hosts_by_symptom_[symptom];
@@ -56,6 +58,7 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
 void Cordon::on_recovered(const std::string& host) {
   if (has(host, Reason::miscomputes) || hosts_[Reason::unhealthy].erase(host) == 0) return;
   hosts_[Reason::ordered_out].erase(host);
+  dead_ports_.erase(host);
   run_.workers.readmit_host(host);
   if (bad_hosts_.entries().contains(host)) (void)bad_hosts_.acquit({host});
   run_.journal.readmitted(host);

@@ -25,8 +25,8 @@ class Cordon {
   Cordon(const RunContext& run, const Scaling& scaling)
       : run_(run),
         scaling_(scaling),
-        bad_hosts_(run.paths),
-        handed_in_(run.paths, "handed_in.tsv") {}
+        bad_hosts_(run.paths, BadHosts::file_name, &run.journal.storage()),
+        handed_in_(run.paths, "handed_in.tsv", &run.journal.storage()) {}
 
   void add(const std::string& host, Reason reason);
   void on_drain_changed(const std::string& host);
@@ -40,6 +40,8 @@ class Cordon {
 
   /// Records the evidence and adds the host, unless health is ignored.
   void on_unhealthy(const std::string& host, const std::string& evidence, bool is_order = false);
+  /// The unhealthy hosts that have lost a port of their fabric, and the evidence.
+  const std::map<std::string, std::string>& dead_ports() const { return dead_ports_; }
   /// It passes the health check again, which does not clear a host that miscomputes.
   void on_recovered(const std::string& host);
   /// For later sessions, and for whoever repairs hosts.
@@ -60,6 +62,7 @@ class Cordon {
   BadHosts bad_hosts_;
   BadHosts handed_in_;  ///< an acquittal does not undo a drain, so these stay for their day
   std::map<std::string, std::string> to_hand_in_;  ///< and why
+  std::map<std::string, std::string> dead_ports_;
   std::map<std::string, std::set<std::string>> hosts_by_symptom_;
 };
 

@@ -72,6 +72,7 @@ void Groups::tick() {
   if (!run_.config.cluster.fault_tolerance &&
       !std::ranges::all_of(groups_, &ReplicaLifecycle::has_begun, &Group::life))
     passed.watched = {};
+  if (run_.is_folder_stalled) passed.watched = {};  // a starting worker reads the run folder
   if (slowest_start_) {
     const Duration idle_max =
         ReplicaLifecycle::idle_heartbeats_max * run_.timeouts().quorum.heartbeat;

@@ -97,7 +97,7 @@ class Groups {
   const bool has_trained_before_ = job::has_begun(run_.paths);
   std::deque<Group> groups_;
   GroupRestarts history_{run_.config, run_.hosts.count};
-  StackSurvey stacks_{run_.paths.logs() / "stacks.txt"};
+  StackSurvey stacks_{run_.journal.storage(), run_.paths.logs() / "stacks.txt"};
   std::optional<Duration> slowest_start_;  ///< in this session
   Instant last_tick_{};
 };

@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
+#include "teson/actor/log_relay.h"
 #include "teson/base/host_name.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/recovery_policy.h"
@@ -85,7 +86,9 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
             "--heartbeat-ms", std::to_string(cluster.heartbeat_ms)};
   };
   options.environment = [this](const actor::ProcPlace&) {
-    return std::map<std::string, std::string>{{secret_variable, folder_.secret()}};
+    std::map<std::string, std::string> variables{{secret_variable, folder_.secret()}};
+    if (job::is_script(run_.config)) variables[actor::relay_log_request] = "1";
+    return variables;
   };
   options.log_file = [this](const actor::ProcPlace&) { return run_.paths.lighthouse_log(); };
   TESON_TRY(process_,

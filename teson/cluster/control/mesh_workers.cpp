@@ -3,6 +3,7 @@
 #include <cstdlib>
 #include <utility>
 
+#include "teson/actor/log_relay.h"
 #include "teson/base/parse_number.h"
 #include "teson/base/world.h"
 #include "teson/cluster/programs.h"
@@ -54,6 +55,7 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
   worker.environment.merge(named_variables(wanted_.variables));
   if (is_tuned && std::getenv("GLIBC_TUNABLES") == nullptr)
     worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
+  if (job::is_script(config_)) worker.environment[actor::relay_log_request] = "1";
   actor::ProcOptions options;
   options.name = "workers";
   options.heartbeat = Timeouts(config_).worker_ping();

@@ -36,15 +36,19 @@ std::optional<int> saved_size(const job::RunPaths& paths, int configured) {
 }  // namespace
 
 Result<void> Resizer::save_size(int replicas) const {
-  const std::filesystem::path file = run_.paths.dir / size_file;
-  if (replicas != configured_.replicas) {
-    return write_file_atomic(
-        file, dump_json({{"replicas", replicas}, {"configured", configured_.replicas}}) + "\n");
-  }
-  std::error_code code;
-  std::filesystem::remove(file, code);
-  if (code) return fail_errno(fmt::format("remove '{}'", file.string()), code.value());
-  return {};
+  const auto save = [file = run_.paths.dir / size_file, replicas,
+                     configured = configured_.replicas]() -> Result<void> {
+    if (replicas != configured) {
+      return write_file_atomic(
+          file, dump_json({{"replicas", replicas}, {"configured", configured}}) + "\n");
+    }
+    std::error_code code;
+    std::filesystem::remove(file, code);
+    if (code) return fail_errno(fmt::format("remove '{}'", file.string()), code.value());
+    return {};
+  };
+  constexpr Duration patience = std::chrono::seconds(2);
+  return run_.journal.storage().call(save, patience).value_or(Result<void>());
 }
 
 void Resizer::restore_size(const SizeCheck& check) {

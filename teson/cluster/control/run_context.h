@@ -29,6 +29,7 @@ struct RunContext {
   bool is_ending = false;              ///< the last processes are being stopped
   std::optional<int> elastic_nodes{};  ///< in use at present
   FailureRate failure_rate{};
+  bool is_folder_stalled = false;  ///< whoever touches the run folder now will wait
 
   /// Whether it has one replica with a worker on each of MIN to MAX nodes.
   bool has_elastic_group() const {

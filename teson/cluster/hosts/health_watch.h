@@ -28,8 +28,8 @@ class HealthWatch {
     /// It has failed the admission check; `examined` does not follow.
     std::function<void(const actor::Host& host, const std::string& reason)> rejected;
     std::function<void(const std::string& line)> say;
-    /// A host that was sick or rejected has passed a new check: of a new agent, or after SLURM has
-    /// ended its drain.
+    /// A host that was sick or rejected has passed a new check: of a new agent, after SLURM has
+    /// ended its drain, or because what was found has passed.
     std::function<void(const std::string& host)> recovered;
   };
 

@@ -1,5 +1,6 @@
 #include "teson/cluster/hosts/machine_health.h"
 
+#include <algorithm>
 #include <chrono>
 #include <filesystem>
 #include <optional>
@@ -8,9 +9,12 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/file_exists.h"
+#include "teson/base/storage_thread.h"
 #include "teson/cluster/hosts/fabric_check.h"
 #include "teson/cluster/hosts/gpu_health.h"
 #include "teson/cluster/launchers/kubernetes.h"
+#include "teson/job/run_folder.h"
+#include "teson/reliability/infiniband_ports.h"
 #include "teson/reliability/network_counters.h"
 
 namespace teson::cluster {
@@ -21,8 +25,10 @@ constexpr Duration look_interval = std::chrono::seconds(2);
 constexpr Duration gpus_interval = std::chrono::minutes(1);
 /// A tool that hangs in the driver cannot be killed, so each try may leave a process behind.
 constexpr Duration hung_tool_interval = std::chrono::hours(1);
+/// A host is healthy again once nothing has been found for this long.
+constexpr Duration clean_time_min = std::chrono::seconds(30);
 /// A broken tool may say something else each time.
-constexpr int gpu_notes_max = 8;
+constexpr std::size_t host_notes_max = 8;
 /// What the kernel has said in this time before the first look counts.
 constexpr Duration log_age = std::chrono::hours(24);
 
@@ -32,6 +38,27 @@ std::filesystem::path nearest_folder(std::filesystem::path folder) {
     folder = folder.parent_path();
   return folder;
 }
+
+// Looks at the disk of the run folder, and goes by the last answer while that stalls.
+class DiskCheck {
+ public:
+  // Only the controller's folder has a lock; a copy of it has none.
+  explicit DiskCheck(const std::filesystem::path& folder)
+      : is_shared_(file_exists(job::RunPaths{folder}.lock())), folder_(nearest_folder(folder)) {}
+
+  const std::vector<reliability::Finding>& look() {
+    const auto examine = std::bind_front(reliability::examine_disk, folder_);
+    if (storage_.wait()) found_ = storage_.call(examine, look_interval).value_or(found_);
+    return found_;
+  }
+  bool is_shared() const { return is_shared_; }
+
+ private:
+  const bool is_shared_;
+  const std::filesystem::path folder_;
+  std::vector<reliability::Finding> found_;
+  StorageThread storage_{StorageThread::Descriptors::shared};
+};
 
 }  // namespace
 
@@ -61,50 +88,72 @@ void OwnHealth::watch(const actor::ActorRef<HealthObserver>& observer, std::uint
       for (const std::string& line : describe_fabric(nccl_settings))
         (void)run.cast<&HealthObserver::host_notice>(number, line);
     }
-    std::optional<reliability::Examination> examination;
-    if (!look_) examination.emplace(nearest_folder(folder), log_age);
-    if (gpus > 0 && examination && !examination->reads_kernel_log()) {
-      (void)run.cast<&HealthObserver::notice>(std::string(
-          "the agents may not read /dev/kmsg, so health checks do not see the GPU driver's log"));
-    }
-    // The cable that damaged frames before may have been changed.
-    reliability::NetworkCounters network;
-    network.begin_anew();
-    std::set<std::string> told;
-    int notes_left = gpu_notes_max;
-    Instant look_at_gpus = now();
-    for (std::int64_t looks = 0; !ending_; ++looks) {
-      std::vector<std::string> reasons;
-      const auto tell = [&](const std::vector<reliability::Finding>& findings) {
-        for (const auto& finding : findings) {
-          if (finding.is_sick && told.insert(finding.text).second) reasons.push_back(finding.text);
-        }
-      };
-      tell(examination ? examination->look() : look_());
-      if (examination) tell(network.look());
-      if (examination && now() >= look_at_gpus) {
-        const std::size_t before = reasons.size();
-        const Instant asked = now();
-        const auto findings = examine_gpus(gpus);
-        tell(findings);
-        for (const auto& finding : findings) {
-          if (gpus > 0 && !finding.is_sick && notes_left > 0 && told.insert(finding.text).second) {
-            --notes_left;
-            (void)run.cast<&HealthObserver::host_notice>(number, finding.text);
-          }
-        }
-        look_at_gpus = now() + (now() - asked < gpus_interval ? gpus_interval : hung_tool_interval);
-        if (reasons.size() > before) look_at_gpus = Instant::max();
-      }
-      if (leaves_ && told.insert(leaves_text).second) reasons.emplace_back(leaves_text);
-      if (looks == 0 || !reasons.empty())
-        (void)run.cast<&HealthObserver::examined>(number, reasons);
-      // By now the kubelet has reported why it restarted this agent.
-      if (const auto notice = looks == 1 ? pod_memory_notice() : std::nullopt)
-        (void)run.cast<&HealthObserver::notice>(*notice);
-      queue_.run_until(now() + look_interval);
-    }
+    keep_looking(run, number, folder, gpus);
   });
+}
+
+void OwnHealth::keep_looking(const actor::Actor<HealthObserver>& run, std::uint64_t number,
+                             const std::string& folder, std::int32_t gpus) {
+  std::optional<reliability::Examination> examination;
+  if (!look_) examination.emplace("", log_age);
+  if (gpus > 0 && examination && !examination->reads_kernel_log()) {
+    (void)run.cast<&HealthObserver::notice>(std::string(
+        "the agents may not read /dev/kmsg, so health checks do not see the GPU driver's log"));
+  }
+  // The cable that damaged frames before may have been changed.
+  reliability::NetworkCounters network;
+  network.begin_anew();
+  reliability::InfinibandPorts ports;
+  DiskCheck disk(folder);
+  std::set<std::string> told;
+  std::set<std::string> noted;
+  std::vector<reliability::Finding> of_gpus;
+  Instant look_at_gpus = now();
+  Instant last_found{};
+  for (std::int64_t looks = 0; !ending_; ++looks) {
+    std::vector<std::string> reasons;
+    const auto tell = [&](const std::vector<reliability::Finding>& findings,
+                          bool with_notes = false) {
+      for (const auto& [is_sick, text] : findings) {
+        if (is_sick) {
+          last_found = now();
+          if (told.insert(text).second) reasons.push_back(text);
+        } else if (with_notes && noted.size() < host_notes_max && noted.insert(text).second) {
+          (void)run.cast<&HealthObserver::host_notice>(number, text);
+        }
+      }
+    };
+    if (examination && now() >= look_at_gpus) {
+      const Instant asked = now();
+      of_gpus = examine_gpus(gpus);
+      look_at_gpus = now() + (now() - asked < gpus_interval ? gpus_interval : hung_tool_interval);
+      if (std::ranges::any_of(of_gpus, &reliability::Finding::is_sick))
+        look_at_gpus = Instant::max();
+    }
+    const Instant began = now();
+    tell(examination ? examination->look() : look_());
+    if (examination) {
+      for (const auto& finding : disk.look()) {
+        if (!disk.is_shared()) {
+          tell({finding});
+        } else if (noted.insert(finding.text).second) {  // No other host would fare better.
+          (void)run.cast<&HealthObserver::notice>(finding.text);
+        }
+      }
+      tell(network.look());
+      tell(ports.look(), /*with_notes=*/true);
+      tell(of_gpus, /*with_notes=*/gpus > 0);
+    }
+    if (leaves_) tell({{true, leaves_text}});
+    const bool has_recovered = !told.empty() && began >= last_found + clean_time_min;
+    if (has_recovered) told.clear();
+    if (looks == 0 || !reasons.empty() || has_recovered)
+      (void)run.cast<&HealthObserver::examined>(number, reasons);
+    // By now the kubelet has reported why it restarted this agent.
+    if (const auto notice = looks == 1 ? pod_memory_notice() : std::nullopt)
+      (void)run.cast<&HealthObserver::notice>(*notice);
+    queue_.run_until(now() + look_interval);
+  }
 }
 
 }  // namespace teson::cluster

@@ -23,8 +23,8 @@ inline constexpr const char* leaves_text = "its agent was told to end (SIGTERM)"
 class HealthObserver {
  public:
   virtual ~HealthObserver() = default;
-  /// Machine `number` has been looked at. Why nothing should train there, each reason once; the
-  /// first time it tells also that there is none.
+  /// Machine `number` has been looked at. Why nothing should train there, each reason once. No
+  /// reason: it is healthy at the first look, or all that was found has passed.
   virtual void examined(std::uint64_t number, const std::vector<std::string>& reasons) = 0;
   /// It has failed the admission check. This comes instead of `examined`.
   virtual void rejected(std::uint64_t number, const std::string& reason) = 0;
@@ -68,6 +68,8 @@ class OwnHealth final : public MachineHealth {
 
  private:
   void stop();
+  void keep_looking(const actor::Actor<HealthObserver>& run, std::uint64_t number,
+                    const std::string& folder, std::int32_t gpus);
 
   actor::Proc& proc_;
   const std::atomic<bool>& leaves_;

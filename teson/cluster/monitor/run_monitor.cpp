@@ -77,7 +77,7 @@ void RunMonitor::send(const Alert& alert) {
   if (alert.event == "end") event["status"] = status_;
   note("--on-event",
        commands_.emplace_back().start({"/bin/sh", "-c", options_.on_event}, dump_json(event) + "\n",
-                                      log(), now() + Alerts::interval));
+                                      relay_.spool_for(log()), now() + Alerts::interval));
 }
 
 void RunMonitor::poll_commands() {
@@ -95,13 +95,14 @@ void RunMonitor::refresh(Refresh& file, const std::string& option, const std::st
     file.began = now();
     file.due = now() + refresh_interval;
     result = file.command.start({program_folder() / "teson", "report", paths_.dir, option, path},
-                                "", log());
+                                "", relay_.spool_for(log()));
   }
   if (!result) note(fmt::format("writing '{}'", path), result);
 }
 
 void RunMonitor::note(const std::string& what, const Result<void>& result) {
   if (result) return;
+  relay_.flush();
   const std::string& problem = result.error().message;
   if (std::exchange(problems_[what], problem) != problem)
     warnings_.push_back(fmt::format("{}: {}; see '{}'", what, problem, log().string()));

@@ -5,6 +5,7 @@
 #include <string>
 #include <vector>
 
+#include "teson/actor/log_relay.h"
 #include "teson/cluster/monitor/alerts.h"
 #include "teson/cluster/monitor/background_command.h"
 #include "teson/job/config.h"
@@ -47,6 +48,7 @@ class RunMonitor {
   const std::string name_;
   const job::RunPaths paths_;
   const MonitorOptions options_;
+  actor::LogRelay relay_;
   Alerts alerts_;
   std::list<BackgroundCommand> commands_;  ///< about one for each kind of alert at most
   Refresh report_, prometheus_;

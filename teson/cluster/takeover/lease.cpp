@@ -17,6 +17,8 @@ namespace fs = std::filesystem;
 namespace {
 
 constexpr Duration renewal_interval = std::chrono::seconds(1);
+// A lease that was certainly held this recently cannot have been claimed since.
+constexpr Duration lease_trust = LeaseWatch::expiry / 2;
 constexpr auto lease_folder = "lease";
 constexpr auto successor_prefix = "successor";
 
@@ -46,29 +48,41 @@ Lease::Lease(fs::path file) : file_(std::move(file)) {
   renew();
   thread_ = Thread("teson-lease", [this] {
     std::unique_lock lock(mutex_);
-    while (!ended_.wait_until(lock, renewal_due_, [this] { return has_ended_; }))
+    while (!changed_.wait_until(lock, renewed_ + renewal_interval, [this] { return has_ended_; })) {
+      lock.unlock();
       renew();
+      lock.lock();
+    }
   });
 }
 
 Lease::~Lease() {
-  confirm();
   {
     const std::lock_guard lock(mutex_);
     has_ended_ = true;
   }
-  ended_.notify_all();
+  changed_.notify_all();
   thread_.join();
+  renew();
   std::error_code code;
   fs::remove(file_, code);
 }
 
-void Lease::confirm() {
-  const std::lock_guard lock(mutex_);
-  if (now() > renewal_due_) renew();
+void Lease::confirm(std::optional<Instant> host_lost_at) {
+  const Instant asked = now();
+  const bool has_paused = asked > std::exchange(confirmed_, asked) + lease_trust;
+  // An agent may notice the loss later than the controller does.
+  const bool has_rival = host_lost_at && asked < *host_lost_at + 2 * LeaseWatch::claim_window;
+  if (!has_paused && !has_rival) return;
+  const auto is_recent = [this] { return now() < renewed_ + lease_trust; };
+  std::unique_lock lock(mutex_);
+  if (changed_.wait_for(lock, renewal_interval, is_recent)) return;
+  console::tell_message("waiting for the run folder, to see whether another node has taken over");
+  changed_.wait(lock, is_recent);
 }
 
 void Lease::renew() {
+  const Instant began = now();
   const fs::path next = fs::path(file_).replace_extension(std::to_string(renewals_));
   std::error_code code;
   if (is_renamed(file_, next, code)) {
@@ -79,7 +93,9 @@ void Lease::renew() {
     console::tell_message("another node has taken over the run while this one did not answer");
     exit_at_once(ExitStatus::failed);
   }
-  renewal_due_ = now() + renewal_interval;
+  const std::lock_guard lock(mutex_);
+  renewed_ = began;
+  changed_.notify_all();
 }
 
 LeaseWatch::LeaseWatch(const job::RunPaths& paths) : folder_(paths.dir / lease_folder) {

@@ -32,18 +32,21 @@ class Lease {
   Lease(const Lease&) = delete;
   Lease& operator=(const Lease&) = delete;
 
-  /// Returns only if the lease is still held. It is cheap, except after a pause. Threads: any.
-  void confirm();
+  /// Returns only if nobody else can have the lease. Only an agent that has lost this controller
+  /// claims it, so this waits for a recent renewal only after a pause between two calls, or if a
+  /// host was lost not long ago. Otherwise the job goes on while the storage stalls. One thread.
+  void confirm(std::optional<Instant> host_lost_at = std::nullopt);
 
  private:
   void renew();
 
   Mutex mutex_;
-  Condition ended_;
+  Condition changed_;
   bool has_ended_ = false;
   std::filesystem::path file_;
   std::uint64_t renewals_ = 0;
-  Instant renewal_due_{};
+  Instant renewed_{};  ///< when the last finished renewal began
+  Instant confirmed_{};
   Thread thread_;
 };
 
@@ -51,6 +54,8 @@ class Lease {
 class LeaseWatch {
  public:
   static constexpr Duration expiry = std::chrono::seconds(15);
+  /// An agent may claim the lease for this long after it has last served a controller.
+  static constexpr Duration claim_window = std::chrono::minutes(10);
 
   explicit LeaseWatch(const job::RunPaths& paths);
 

@@ -59,14 +59,16 @@ Result<std::unique_ptr<RunJournal>> RunJournal::open(const job::RunPaths& paths,
     mended.push_back(job::set_aside_damaged_lines<job::StepRecord>(paths.metrics()));
     mended.push_back(job::set_aside_damaged_lines<job::LedgerLine>(paths.ledger()));
   }
-  TESON_TRY(auto metrics, job::RecordWriter::open(paths.metrics()));
-  TESON_TRY(auto events, job::RecordWriter::open(paths.events()));
-  TESON_TRY(auto ledger, job::RecordWriter::open(paths.ledger()));
+  auto storage = std::make_unique<StorageThread>();
+  TESON_TRY(auto metrics, RecordFile::open(*storage, paths.metrics()));
+  TESON_TRY(auto events, RecordFile::open(*storage, paths.events()));
+  TESON_TRY(auto ledger, RecordFile::open(*storage, paths.ledger()));
   for (const auto& damaged : mended)
     TESON_TRY_VOID(damaged);
   TESON_TRY_VOID(totals.update());  // a last line may have been completed
   std::unique_ptr<RunJournal> journal(new RunJournal(
-      paths, config, faults, {paths.dir, std::move(metrics), std::move(events), std::move(ledger)},
+      paths, config, faults,
+      {paths.dir, std::move(storage), std::move(metrics), std::move(events), std::move(ledger)},
       std::move(totals)));
   for (const auto& damaged : mended) {
     if (damaged->count == 0) continue;
@@ -428,6 +430,7 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
          .step = summary.steps,
          .cause = summary.status,
          .stall_ms = summary_.stall_ms(now())});
+  storage().wait(std::nullopt);
   if (const auto events = job::read_event_records(paths_.events())) sum_up_run(*events, summary);
   if (monitor_ != nullptr) monitor_->finished(summary.status, summary.reason);
   TESON_TRY_VOID(job::write_summary(summary, paths_.summary()));

@@ -42,6 +42,8 @@ class RunJournal {
   void attach(RunMonitor& monitor) { monitor_ = &monitor; }
   /// For what the monitor cannot tell from the records.
   void alert(Alert alert);
+  /// The thread that writes the records. The controller's other files go through it too.
+  StorageThread& storage() const { return records_.storage(); }
 
   /// "new", "resumed" (from a checkpoint) or "repeated" (from nothing, in the folder of before).
   /// `successor`: this host, if it takes over from a lost controller.

@@ -9,13 +9,13 @@
 namespace teson::cluster {
 
 void RunRecords::write(const job::EventRecord& event) {
-  note_outcome(files_.events.write(event));
+  note_outcome(files_.events.write_line(job::to_json(event)));
   if (event.step && event.loss) plot(*event.step, {{"validation_loss", *event.loss}});
 }
 
 void RunRecords::write(const job::StepRecord& step, const job::LedgerLine& ledger, bool goes_back) {
-  note_outcome(files_.metrics.write(step));
-  note_outcome(files_.ledger.write(ledger));
+  note_outcome(files_.metrics.write_line(job::to_json(step)));
+  note_outcome(files_.ledger.write_line(job::to_json(ledger)));
   if (goes_back) write_to_tensorboard(start_record(wall_ns(), step.step));
   std::vector<Scalar> scalars;
   for (const job::StepMetric& metric : job::step_metrics) {
@@ -44,6 +44,7 @@ void RunRecords::note_outcome(const Result<void>& written) {
     tell_("teson: the records are written again; none is missing");
   }
   if (written || std::exchange(write_failed_, true)) return;
+  if (storage().is_full()) return tell_("teson: " + written.error().message);
   tell_(fmt::format("teson: {}; training goes on, its records are kept until they can be written",
                     written.error().message));
 }
@@ -54,7 +55,9 @@ std::int64_t RunRecords::missing_lines() const {
 
 void RunRecords::plot(std::int64_t step, const std::vector<Scalar>& scalars) {
   if (!std::exchange(tensorboard_tried_, true)) {
-    if (auto made = create_event_file(files_.folder, wall_ns())) tensorboard_ = std::move(*made);
+    storage().post([file = tensorboard_, folder = files_.folder] {
+      *file = create_event_file(folder, wall_ns()).value_or(Fd());
+    });
     write_to_tensorboard(start_record(wall_ns(), step));
   }
   write_to_tensorboard(scalar_record(wall_ns(), step, scalars));
@@ -62,7 +65,10 @@ void RunRecords::plot(std::int64_t step, const std::vector<Scalar>& scalars) {
 
 // A second copy of the records: where it cannot be written, they tell of it.
 void RunRecords::write_to_tensorboard(const std::string& record) {
-  if (tensorboard_ && !write_all(tensorboard_.get(), record, files_.folder)) tensorboard_.reset();
+  const auto write = [file = tensorboard_, record] {
+    if (*file && !write_all(file->get(), record, {})) file->reset();
+  };
+  if (!storage().is_full()) storage().post(write, record.size());
 }
 
 }  // namespace teson::cluster

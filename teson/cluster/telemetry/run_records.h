@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <filesystem>
 #include <functional>
+#include <memory>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -10,6 +11,7 @@
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 #include "teson/cluster/telemetry/event_file.h"
+#include "teson/cluster/telemetry/record_file.h"
 #include "teson/job/records.h"
 
 namespace teson::cluster {
@@ -20,7 +22,8 @@ class RunRecords {
  public:
   struct Files {
     std::filesystem::path folder;
-    job::RecordWriter metrics, events, ledger;
+    std::unique_ptr<StorageThread> storage;
+    RecordFile metrics, events, ledger;
   };
   /// `tell` gets a message when writing begins to fail, and when it works again.
   RunRecords(Files files, std::function<void(std::string_view)> tell)
@@ -29,6 +32,8 @@ class RunRecords {
   void write(const job::EventRecord& event);
   /// `goes_back`: it is the first step of a new history.
   void write(const job::StepRecord& step, const job::LedgerLine& ledger, bool goes_back);
+  StorageThread& storage() const { return *files_.storage; }
+  /// Only this and `finish` wait for a stalled storage.
   void sync_steps();
   /// Syncs the events, and tells how many lines were never written.
   Result<void> finish();
@@ -42,7 +47,7 @@ class RunRecords {
   Files files_;
   std::function<void(std::string_view)> tell_;
   bool write_failed_ = false;
-  Fd tensorboard_;
+  const std::shared_ptr<Fd> tensorboard_ = storage().make<Fd>();
   bool tensorboard_tried_ = false;
 };
 

@@ -42,7 +42,11 @@ bool StackSurvey::awaits(int replica, int shards) const {
 
 std::string StackSurvey::record(const std::map<int, std::string>& stacks) const {
   std::string text = group_stacks(stacks);
-  std::ofstream(log_, std::ios::app) << job::iso_time(wall_ns()) << '\n' << text;
+  const auto append = [log = log_, entry = job::iso_time(wall_ns()) + '\n' + text] {
+    std::ofstream(log, std::ios::app) << entry;
+  };
+  if (!storage_.is_full()) storage_.post(append, text.size());
+  storage_.wait();
   return text;
 }
 

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "teson/actor/call.h"
+#include "teson/base/storage_thread.h"
 
 namespace teson::cluster {
 
@@ -17,7 +18,8 @@ class StackSurvey {
   using Calls = std::map<int, actor::CallOne<Stacks>>;  ///< by worker
   using Done = std::function<void(const std::string& grouped)>;
 
-  explicit StackSurvey(std::filesystem::path log) : log_(std::move(log)) {}
+  StackSurvey(StorageThread& storage, std::filesystem::path log)
+      : storage_(storage), log_(std::move(log)) {}
 
   void ask_with(std::function<Calls()> ask) { ask_ = std::move(ask); }
   /// Starts a survey, or joins the one under way.
@@ -30,6 +32,7 @@ class StackSurvey {
   std::string stacks_of(int replica, int shards) const;
 
  private:
+  StorageThread& storage_;
   const std::filesystem::path log_;
   std::function<Calls()> ask_ = [] { return Calls(); };
   Calls calls_;

@@ -77,9 +77,16 @@ bool Diagnosis::tick() {
 
 void Diagnosis::conclude() {
   const auto passed = std::ranges::count_if(alone_, [](const auto& each) { return each.rate > 0; });
+  const auto& dead_ports = parts_.cordon.dead_ports();
   int doubts = 0;
   std::string first_doubt;
   for (int node = 0; node < std::ssize(alone_); ++node) {
+    // A host passes the tests over its other ports. If most hosts lose one, a switch has failed.
+    const auto port = dead_ports.find(nodes_.host(node));
+    if (port != dead_ports.end() && 2 * dead_ports.size() <= alone_.size()) {
+      blame(node, port->second);
+      continue;
+    }
     const bool is_paired = paired_.contains(node);
     const Tested& last = is_paired ? paired_[node] : alone_[node];
     if (is_paired ? pairing_.has_passed(node) : last.rate > 0) continue;
@@ -104,7 +111,7 @@ void Diagnosis::conclude() {
   if (doubts > 0) {
     journal.warning(fmt::format("the tests give no verdict on {} of {} hosts; on {}", doubts,
                                 alone_.size(), first_doubt));
-  } else if (!culprit_) {
+  } else if (!culprit_ && dead_ports.empty()) {
     journal.warning("all hosts pass their tests, so suspect the script, its data or its storage");
   }
 }

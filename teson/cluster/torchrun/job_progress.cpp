@@ -12,7 +12,7 @@ namespace teson::cluster::torchrun {
 
 Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
   const auto path = run.paths.dir / "fingerprints.jsonl";
-  TESON_TRY(auto file, job::RecordWriter::open(path));
+  TESON_TRY(auto file, RecordFile::open(run.journal.storage(), path));
   JobProgress progress{
       .journal = run.journal, .reports = std::move(reports), .file = std::move(file)};
   std::ifstream lines(path);
@@ -31,8 +31,9 @@ Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
 }
 
 void JobProgress::record(const nlohmann::ordered_json& line, bool is_durable) {
+  constexpr Duration sync_patience = std::chrono::seconds(3);
   auto written = file.write_line(dump_json(line));
-  if (written && is_durable) written = file.sync();
+  if (written && is_durable) written = file.sync(sync_patience);
   if (!written && !std::exchange(has_failed_to_record, true))
     journal.warning("a later session may not recognize its checkpoint: " + written.error().message);
 }

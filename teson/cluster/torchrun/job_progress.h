@@ -14,13 +14,14 @@ namespace teson::cluster::torchrun {
 struct JobProgress {
   static Result<JobProgress> open(const RunContext& run, Reports reports);
 
-  /// Appends to fingerprints.jsonl. A failure is only a warning.
+  /// Appends to fingerprints.jsonl. A failure is only a warning. A durable line is on disk
+  /// when this returns, unless the storage has stalled for some seconds.
   void record(const nlohmann::ordered_json& line, bool is_durable);
   void record_notes(bool is_durable);
 
   RunJournal& journal;
   Reports reports;
-  job::RecordWriter file;
+  RecordFile file;
   bool has_failed_to_record = false;
   History history{};
   bool was_completed = false;      ///< in the last session, and no step has been accepted since

@@ -15,9 +15,10 @@ from torchrunning import expect
 
 pytestmark = [pytest.mark.soak, pytest.mark.waits]
 
-# A step adds a byte to the file `steps`. The files `crash` and `end` tell the script what to do.
+# A step adds a byte to the file `steps`. The script runs until the file `end` exists.
 STEP = """
 import os, time, torch
+os.mkdir(f"pid.{os.getpid()}")
 torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -26,9 +27,6 @@ def backward(value):
 def is_last_step():
     time.sleep(0.1)
     os.truncate("steps", os.path.getsize("steps") + 1)
-    if os.path.exists("crash"):
-        os.remove("crash")
-        os.kill(os.getpid(), 9)
     return os.path.exists("end")
 """
 SCRIPTS = {
@@ -134,7 +132,7 @@ def test_a_crash_during_the_stall(case, frozen, command):
     with job_on_an_agent(case, command) as run:
         with frozen():
             run.wait_text(STALLED)
-            (case.folder / "crash").touch()
+            os.kill(int(min(case.folder.glob("pid.*")).suffix[1:]), signal.SIGKILL)
             run.wait_text("SIGKILL")
             if command == "torchrun":
                 trains_on(case, run)

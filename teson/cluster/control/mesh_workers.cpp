@@ -45,6 +45,7 @@ Result<void> MeshWorkers::open_hosts(const std::set<std::string>& excluded, Host
 Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int replicas,
                                 std::size_t slots_max) {
   TESON_TRY(standby_delay_, standby_delay(config_));
+  if (standby_delay_) standby_settings_ = job::python_settings(config_);
   const bool is_profiled = order_.profile.has_value();
   TESON_TRY(WorkerProgram worker, wanted_.container ? contained_worker_program(config_, is_profiled)
                                                     : worker_program(config_, is_profiled));
@@ -95,8 +96,7 @@ void MeshWorkers::keep_standbys(int replica) {
   if (replica != newest_replacement_ && now() < *standbys_due_) return;
   newest_replacement_.reset();
   standbys_due_.reset();
-  mesh_->keep_standbys(
-      {shards_, job::python_settings(config_), folder_.paths().logs() / "standbys.log"});
+  mesh_->keep_standbys({shards_, standby_settings_, folder_.paths().logs() / "standbys.log"});
 }
 
 void MeshWorkers::close() {

@@ -100,6 +100,7 @@ class MeshWorkers final : public Workers {
   bool is_elastic_ = false;
   std::optional<Duration> standby_delay_;  ///< none: no standbys
   std::optional<Instant> standbys_due_;
+  std::string standby_settings_;           ///< made once, since that looks into the run folder
   std::optional<int> newest_replacement_;  ///< until its first step
   std::map<int, Thread> respawning_;       ///< by replica
 

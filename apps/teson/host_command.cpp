@@ -247,10 +247,8 @@ int run(const HostArguments& arguments) {
     if (!has_owner && !leaves && job_status < 0) {
       if (const auto tried = deputy.try_takeover(server); !tried) return report(tried.error());
     }
-    if (!arguments.job_dir.empty()) {
-      if (job_status >= 0 && !has_owner) return job_status;
-      if (has_owner) give_up_s = job_lost_s;
-    }
+    if (!arguments.job_dir.empty() && job_status >= 0 && !has_owner) return job_status;
+    if (!arguments.job_dir.empty() && has_owner) give_up_s = job_lost_s;
     if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
       report(
           {ErrorKind::timed_out, fmt::format("nobody to serve for {} s (--give-up)", give_up_s)});

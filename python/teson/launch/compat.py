@@ -6,111 +6,18 @@ checked when it is first needed. tests/tooling/python_layers_test.py finds any t
 
 from __future__ import annotations
 
-import functools
-import importlib
-import inspect
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Callable, NamedTuple
+from teson.common import dependency
 
 from . import Unsupported
 
-# This is a library's own function, as a wrapper gets it. Its signature varies between versions, so
-# wrappers pass on the arguments that they do not read, and annotate those as `object`.
-Original = Callable[..., Any]
+Original = dependency.Original
 
 
-class Dependency(NamedTuple):
-    """Names in one package, and the `versions` that are known to have them all.
+class Dependency(dependency.Dependency):
+    """A missing name refuses the script."""
 
-    `names` has them by owner, which is "module" or "module:Class". A name is an attribute, a
-    "method(parameter)", or an attribute of instances: "self.name". Patched ones end with "=".
-    """
-
-    package: str
-    versions: str
-    names: dict[str, str]
-
-    def check(self) -> None:
-        """Raises Refusal if a name is missing."""
-        for owner in self.names:
-            for name in self.members(owner):
-                self._find(owner, name)
-
-    def members(self, owner: str) -> list[str]:
-        """Returns the names that are declared for `owner`, without the mark of a patch."""
-        return self.names[owner].replace("=", "").split()
-
-    def replace(self, path: str, value: object) -> None:
-        """Patches "module:name" or "module:Class.name". Raises Refusal if that is missing."""
-        setattr(*self._target(path), value)
-
-    def wrap(self, path: str) -> Callable[[Callable[..., Any]], None]:
-        """Patches like `replace` with the decorated function, which gets the original first."""
-        found = self.original(path)
-        original = found.__func__ if isinstance(found, (classmethod, staticmethod)) else found
-
-        def install(wrapper: Callable[..., Any]) -> None:
-            @functools.wraps(original)
-            def patched(*arguments: object, **keywords: object) -> object:
-                return wrapper(original, *arguments, **keywords)
-
-            self.replace(path, patched if found is original else type(found)(patched))
-
-        return install
-
-    @contextmanager
-    def wrapping(self, path: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-        """Patches like `wrap` for the length of a block."""
-        original = self.original(path)
-        self.wrap(path)(wrapper)
-        try:
-            yield
-        finally:
-            self.replace(path, original)
-
-    def original(self, path: str) -> Any:
-        """Returns what a patch would replace: None for an attribute of instances."""
-        return inspect.getattr_static(*self._target(path), None)
-
-    def _target(self, path: str) -> tuple[Any, str]:
-        """Returns the object and the attribute that a declared patch replaces."""
-        is_in_class = "." in path.partition(":")[2]
-        owner, _, name = path.rpartition("." if is_in_class else ":")
-        if owner.endswith(".self"):
-            owner = owner.removesuffix(".self")
-            name = f"self.{name}"
-        assert f"{name}=" in self.names[owner].split(), f"declare the patch of {path}"
-        return self._find(owner, name), name.removeprefix("self.")
-
-    def _find(self, owner: str, name: str) -> Any:
-        """Imports and returns `owner`. Raises Unsupported if it is missing, or lacks `name`."""
-        module, _, path = owner.partition(":")
-        try:
-            parts = filter(None, path.split("."))
-            found = functools.reduce(getattr, parts, importlib.import_module(module))
-            if _has(found, name):
-                return found
-        except (ImportError, AttributeError):
-            pass
-        version = getattr(sys.modules.get(self.package), "__version__", "as installed")
-        raise Unsupported(
-            f"`teson launch` cannot work with {self.package} {version}, whose "
-            f"{owner.replace(':', '.')} has no {name}; use {self.package} {self.versions}"
-        )
-
-
-def _has(owner: Any, name: str) -> bool:
-    """Whether `owner` has a declared name. A missing attribute raises AttributeError."""
-    if name.startswith("self."):  # Some method of the class must use it.
-        members = (each for cls in owner.__mro__ for each in vars(cls).values())
-        codes = (inspect.unwrap(each).__code__ for each in members if inspect.isfunction(each))
-        attribute = name.removeprefix("self.")
-        return any(attribute in (*code.co_names, *code.co_consts) for code in codes)
-    name, _, parameter = name.rstrip(")").partition("(")
-    found = getattr(owner, name)
-    return not parameter or parameter in inspect.signature(found).parameters
+    def missing(self, text: str) -> Exception:
+        return Unsupported(f"`teson launch` cannot work with {text}")
 
 
 PYTHON = Dependency(
@@ -145,6 +52,7 @@ TORCH = Dependency(
         "torch.nn:Module": "_apply self._modules self._parameters self._buffers "
         "self._non_persistent_buffers_set self._backward_hooks self._backward_pre_hooks "
         "self._forward_pre_hooks self._forward_hooks",
+        "torch.nn:Parameter": "grad=",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
         "torch.nn.utils.clip_grad": "_get_total_norm=",

@@ -51,7 +51,7 @@ plugins:
 nav:
   - Home: index.md
   - Start: [install.md, quickstart.md, concepts.md, troubleshooting.md]
-  - teson torchrun: [torchrun.md, snapshots.md]
+  - teson torchrun: [torchrun.md, torchrun_runs.md, torchrun_files.md, snapshots.md]
   - teson launch:
       - launch.md
       - converting.md
@@ -94,6 +94,7 @@ nav:
       - configuration.md
       - variables.md
       - features.md
+      - patches.md
       - architectures.md
       - benchmarks.md
       - compatibility.md

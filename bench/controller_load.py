@@ -39,7 +39,9 @@ def run_node() -> None:
     send("hello")
     count = RANKS // json.loads(orders.readline())["nodes"]
     send("ready", ranks=count)
-    first = json.loads(orders.readline())["first_rank"]
+    while (order := json.loads(orders.readline()))["kind"] == "survey":
+        send("surveyed")
+    first = order["first_rank"]
     ranks = range(first, first + count)
     send("joined", world_size=RANKS)
     began = time.time()

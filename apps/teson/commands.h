@@ -1,6 +1,7 @@
 #pragma once
 
 #include <filesystem>
+#include <functional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -73,8 +74,10 @@ Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::stri
 inline constexpr int nobody_came = 3;
 
 /// Runs a host agent for the `teson torchrun` at this address, and returns its job's exit status.
-/// The secret is TESON_JOB_SECRET, or else that of the run's folder.
-int serve_torchrun_job(const std::string& address, const std::filesystem::path& run_dir);
+/// The secret is TESON_JOB_SECRET, or else that of the run's folder. `find_folder` names the
+/// right one at the latest when the controller listens.
+int serve_torchrun_job(const std::string& address,
+                       const std::function<std::filesystem::path()>& find_folder);
 
 /// Writes a page for the browser, and says where it is.
 Result<void> write_page(const std::filesystem::path& path, const std::string& page);

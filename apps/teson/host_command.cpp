@@ -49,7 +49,8 @@ struct HostArguments {
   std::string join;
   std::string listen;
   int give_up_s = 0;
-  std::filesystem::path job_dir;  // if it serves one job of `teson torchrun`, and ends with it
+  // Set if it serves one job of `teson torchrun`, and ends with it.
+  std::function<std::filesystem::path()> find_job_dir;
 };
 
 struct Owner {
@@ -93,11 +94,12 @@ Result<Owner> find_owner(const std::string& join) {
   return Owner{std::move(address), std::move(secret)};
 }
 
-Result<Owner> find_owner(const HostArguments& arguments, bool is_taken_over) {
-  if (!arguments.job_dir.empty() && is_taken_over) return find_owner(arguments.job_dir.string());
+Result<Owner> find_owner(const HostArguments& arguments, const job::RunPaths& paths,
+                         bool is_taken_over) {
+  if (arguments.find_job_dir && is_taken_over) return find_owner(paths.dir.string());
   TESON_TRY(Owner owner, find_owner(arguments.join));
-  if (arguments.job_dir.empty() || !owner.secret.empty()) return owner;
-  const auto secret = job::read_secret(job::RunPaths{arguments.job_dir}.secret());
+  if (!arguments.find_job_dir || !owner.secret.empty()) return owner;
+  const auto secret = job::read_secret(paths.secret());
   if (secret) return Owner{owner.address, *secret};
   return fail(ErrorKind::failed,
               secret.error().message + "; nodes that share no run folder need TESON_JOB_SECRET");
@@ -145,10 +147,18 @@ bool input_has_ended() {
 class Deputy {
  public:
   explicit Deputy(const HostArguments& arguments)
-      : paths_{arguments.job_dir.empty() ? arguments.join : arguments.job_dir.string()} {}
+      : find_dir_(arguments.find_job_dir),
+        paths_{find_dir_ ? find_dir_().string() : arguments.join} {}
+
+  const job::RunPaths& paths() const { return paths_; }
 
   // `owner`: the address of the controller that it serves now, or empty.
   void look(const std::string& owner) {
+    if (const auto dir = find_dir_ ? find_dir_() : paths_.dir; dir != paths_.dir) {
+      paths_.dir = dir;
+      lease_ = cluster::LeaseWatch(paths_);
+    }
+    if (!owner.empty()) find_dir_ = {};
     if (!owner.empty() && address_.empty())
       address_ = cluster::successor_address(owner).value_or("");
     if (!owner.empty()) may_claim_until_ = now() + cluster::LeaseWatch::claim_window;
@@ -178,7 +188,8 @@ class Deputy {
   }
 
  private:
-  const job::RunPaths paths_;
+  std::function<std::filesystem::path()> find_dir_;  // until it has met its controller
+  job::RunPaths paths_;
   cluster::LeaseWatch lease_{paths_};
   std::string address_;
   Instant may_claim_until_{};
@@ -228,7 +239,7 @@ int run(const HostArguments& arguments) {
     // While it has a controller, it leaves the run folder alone, since that may stall.
     Result<Owner> owner = given.value_or(served);
     if (!given && !(server && server->has_owner()))
-      owner = find_owner(arguments, deputy.knows_successor());
+      owner = find_owner(arguments, deputy.paths(), deputy.knows_successor());
     if (owner && *owner != served) {
       server.reset();
       auto started = serve(*owner, listens, leaves, job_status);
@@ -247,8 +258,8 @@ int run(const HostArguments& arguments) {
     if (!has_owner && !leaves && job_status < 0) {
       if (const auto tried = deputy.try_takeover(server); !tried) return report(tried.error());
     }
-    if (!arguments.job_dir.empty() && job_status >= 0 && !has_owner) return job_status;
-    if (!arguments.job_dir.empty() && has_owner) give_up_s = job_lost_s;
+    if (arguments.find_job_dir && job_status >= 0 && !has_owner) return job_status;
+    if (arguments.find_job_dir && has_owner) give_up_s = job_lost_s;
     if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
       report(
           {ErrorKind::timed_out, fmt::format("nobody to serve for {} s (--give-up)", give_up_s)});
@@ -268,8 +279,9 @@ int run(const HostArguments& arguments) {
 
 }  // namespace
 
-int serve_torchrun_job(const std::string& address, const std::filesystem::path& run_dir) {
-  return run(HostArguments{.join = address, .give_up_s = job_join_s, .job_dir = run_dir});
+int serve_torchrun_job(const std::string& address,
+                       const std::function<std::filesystem::path()>& find_folder) {
+  return run(HostArguments{.join = address, .give_up_s = job_join_s, .find_job_dir = find_folder});
 }
 
 void add_host(CLI::App& app, int& status) {

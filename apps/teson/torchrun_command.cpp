@@ -18,10 +18,13 @@
 #include "apps/teson/session_arguments.h"
 #include "teson/base/hash.h"
 #include "teson/base/parse_number.h"
+#include "teson/cluster/resolve/resolve.h"
 #include "teson/cluster/takeover/lease.h"
+#include "teson/cluster/torchrun/default_folder.h"
 #include "teson/cluster/torchrun/keeper.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/rendezvous.h"
+#include "teson/cluster/torchrun/stream_lender.h"
 #include "teson/data/installed_python.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/summary.h"
@@ -145,6 +148,8 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
       return unsupported("--set " + set, "it follows from the other options");
   }
   TESON_TRY(const auto given, given_options(arguments.values));
+  if (arguments.values["same-run"] == "1" && arguments.session.start_anew)
+    return unsupported("--same-run with --start-anew", "give one of them");
   settle(arguments);
   const int replicas = parse_number<int>(arguments.values["replicas"]).value_or(1);
   TESON_TRY(const int nodes, choose_nodes(arguments, replicas));
@@ -173,21 +178,29 @@ bool is_taken_over(const job::RunPaths& paths) {
 }
 
 Result<int> run_torchrun(TorchrunArguments& arguments) {
-  TESON_TRY(const job::Config config, torchrun_job(arguments));
+  TESON_TRY(job::Config config, torchrun_job(arguments));
   cluster::SessionOptions& session = arguments.session;
   cluster::HostsWanted& hosts = session.hosts;
   std::optional<torchrun::Rendezvous> rendezvous;
   if (hosts.names.empty() && hosts.listen.empty() && !session.pods) {
     TESON_TRY(rendezvous, torchrun::find_rendezvous(config));
   }
-  // This launcher's agent passes it on to its node.
-  if (rendezvous) ::setenv("TESON_NODE_RANK", arguments.values["node-rank"].c_str(), 1);
-  const job::RunPaths paths{job::run_dir(config)};
-  if (rendezvous && (!rendezvous->is_controller || is_taken_over(paths))) {
+  if (rendezvous) torchrun::export_to_node(config);
+  const torchrun::StreamLender streams;
+
+  // A pod finds its folder by the run's name, like a command that sets that name.
+  const auto sets_name = [](const std::string& set) { return set.starts_with("run.name"); };
+  const bool is_named = !config.run.dir.empty() || session.pods ||
+                        std::ranges::any_of(arguments.overrides, sets_name);
+  torchrun::DefaultFolder folder(config.run.name, rendezvous ? rendezvous->endpoint : "");
+  const auto find_folder = [&] { return is_named ? job::run_dir(config) : folder.of_controller(); };
+  const bool may_have_successor = is_named || folder.has_had_controller();
+  if (rendezvous &&
+      (!rendezvous->is_controller || (may_have_successor && is_taken_over({find_folder()})))) {
     if (session.dry_run) return ExitStatus::done;
-    const int status = serve_torchrun_job(rendezvous->address.to_string(), paths.dir);
+    const int status = serve_torchrun_job(rendezvous->address.to_string(), find_folder);
     // A spare may come after the job has completed.
-    const auto summary = job::read_summary(paths.summary());
+    const auto summary = job::read_summary(job::RunPaths{find_folder()}.summary());
     const bool is_late = status == nobody_came && summary && summary->status == "completed";
     return is_late ? ExitStatus::done : status;
   }
@@ -195,6 +208,11 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
     hosts.listen = rendezvous->address.to_string();
     hosts.count = config.cluster.workers();
     hosts.has_local_agent = true;
+  }
+  if (!is_named) {
+    // The same command attaches to a SLURM job that it has submitted.
+    const bool runs_here = !session.dry_run && !cluster::is_for_slurm(hosts);
+    TESON_TRY(config.run.dir, runs_here ? folder.claim() : folder.first());
   }
   return cluster::run_session(config, session);
 }
@@ -264,6 +282,7 @@ void add_torchrun(CLI::App& app, int& status) {
     }
   }
   add_session_options(*command, *arguments);
+  command->get_option("--run-dir")->description("Run directory; default: teson-runs/SCRIPT-HASH");
   for (CLI::Option* option : command->get_options())
     if (!option->get_positional()) option->allow_extra_args(false);
   for (const auto& [refused, remedy] : refused_options)

@@ -108,6 +108,7 @@ class TorchrunJob::Node {
   void obey(const nlohmann::json& message) {
     const std::string kind = message["kind"];
     if (kind == "prepare") send({{"kind", "ready"}, {"ranks", 1}, {"address", ""}, {"port", 1}});
+    if (kind == "survey") send({{"kind", "surveyed"}});
     if (kind == "start") start(message);
     if (kind == "settle" && message["is_last"] == true) send({{"kind", "settled"}});
     for (const auto& path : message.value("snapshots", nlohmann::json::array()))
@@ -122,6 +123,7 @@ class TorchrunJob::Node {
       snapshot_ = nlohmann::json::parse(message["snapshot"].get<std::string>())["path"];
       snapshot_count_ = message["boundary"];
     }
+    if (kind == "poll" && is_stopped_) report("blocked", {});
     if (kind != "poll" || is_stopped_) return;
     const std::int64_t issued = attempt_->issued[rank_];
     report("collectives",
@@ -144,10 +146,11 @@ class TorchrunJob::Node {
   void start(const nlohmann::json& message) {
     rank_ = message["first_rank"];
     report("joined", {{"world_size", message["world_size"]}});
+    report("stage_began", {});
     const auto [attempt, is_new] = job_.attempts_.try_emplace(inbox_.order->instance);
     if (is_new) attempt->second = job_.draw_attempt(message["world_size"]);
     attempt_ = &attempt->second;
-    for (const auto& save : message["saves"])
+    for (const auto& save : message["past"]["saves"])
       if (base_ == 0 && save["complete"] == true) base_ = save["step"];
     if (base_ > 0 && !job_.checkpoints_.contains(base_))
       job_.faults_.push_back(fmt::format("the torn checkpoint of step {} is offered", base_));

@@ -85,7 +85,7 @@ class User:
     def scripts_survive_a_kill(self, environment: Path) -> None:
         """Under `teson torchrun` and `teson launch`, they end as they do without Tesón."""
         teson, python = environment / "bin/teson", environment / "bin/python"
-        self.run("rm", "-rf", "runs")
+        self.run("rm", "-rf", "runs", "teson-runs")
         self.copy_example("torchrun/ddp.py")
         ddp = ["--nproc-per-node=2", "ddp.py"]
         torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]

@@ -2,6 +2,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 
 import pytest
 from harness import SOURCE
@@ -15,6 +17,11 @@ models.export prepare launch launch.compat launch.runtime launch.tensor launch.s
 launch.step launch.job launch.current launch.main_process launch.integrations launch.preflight
 launch.command launch.standby launch.worker""".split()
 NOT_FOR_LAUNCH = ("models", "hf", "prepare")
+TABLES = {
+    "launch": "launch/compat.py",
+    "moe": "launch/compat.py",
+    "torchrun": "torchrun/patches.py",
+}
 FILES_MAX = 20
 PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$)[A-Za-z]\w*")  # not ours, nor a namedtuple's
 
@@ -57,12 +64,33 @@ def foreign_private_names(tree, module):
     return set(filter(PRIVATE.fullmatch, used - own))
 
 
-def patches(tree, module):
-    """Yields assignments to attributes of other libraries."""
+def roots(value):
+    """The names with which a chain of attributes, or a choice among such chains, begins."""
+    if isinstance(value, ast.Attribute):
+        return roots(value.value)
+    if isinstance(value, (ast.Tuple, ast.List, ast.BoolOp)):
+        return {name for each in ast.iter_child_nodes(value) for name in roots(each)}
+    return {value.id} if isinstance(value, ast.Name) else set()
+
+
+def patches(tree, module, declared):
+    """Yields assignments to attributes of other libraries.
+
+    A patch that is switched on and off at every step may use an alias, if it is declared.
+    """
     foreign = {here for name, here in imports(tree, module) if not name.startswith("teson")}
+    foreign -= {"sys"}
+    if module.startswith("teson.torchrun."):
+        foreign.add("torch")
+    aliases = {"module"} if module.startswith("teson.torchrun.") else set()  # of an adapter
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            if ast.unparse(node).split(".")[0] in foreign - {"sys"}:
+        if isinstance(node, (ast.Assign, ast.AnnAssign, ast.For)):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            value = node.iter if isinstance(node, ast.For) else node.value
+            if isinstance(target, ast.Name) and roots(value) & (foreign | aliases):
+                aliases.add(target.id)
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            if roots(node) & foreign or (roots(node) & aliases and f"{node.attr}=" not in declared):
                 yield ast.unparse(node)
 
 
@@ -72,18 +100,29 @@ def faults_of(text, module, declared):
         is_barred = is_launch and name.startswith(tuple(f"teson.{n}." for n in NOT_FOR_LAUNCH))
         if name.startswith("teson.") and (is_barred or layer_of(name) > layer_of(module)):
             yield f"{module} may not import {name}"
-    if is_launch or module.startswith("teson.moe."):
-        for name in sorted(foreign_private_names(tree, module) - declared):
-            yield f"{module} uses the private name {name}; if it is a library's, see compat.py"
-        for name in patches(tree, module):
-            yield f"{module} patches {name}; do that through compat.py"
+        if name.startswith("unittest") and module.startswith("teson.torchrun."):
+            yield f"{module} may not patch through {name}"
+    if table := TABLES.get(module.split(".")[1]):
+        for name in sorted(foreign_private_names(tree, module) - declared[table]):
+            yield f"{module} uses the private name {name}; if it is a library's, see {table}"
+        for name in patches(tree, module, declared[table]):
+            yield f"{module} patches {name}; do that through {table}"
 
 
 @pytest.fixture(scope="module")
 def declared():
-    table = ast.walk(ast.parse((PACKAGE / "launch/compat.py").read_bytes()))
-    texts = (str(node.value) for node in table if isinstance(node, ast.Constant))
-    return set(re.findall(r"\w+", " ".join(texts)))
+    """The names in each table. Those of patches are also there with their "="."""
+    found = {}
+    for table in TABLES.values():
+        nodes = ast.walk(ast.parse((PACKAGE / table).read_bytes()))
+        text = " ".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
+        found[table] = {*re.findall(r"\w+", text), *re.findall(r"\w+=", text)}
+    return found
+
+
+def test_the_page_of_patches_is_current():
+    page = subprocess.check_output([sys.executable, SOURCE / "tools/patches_page.py"])
+    assert page == (SOURCE / "docs/patches.md").read_bytes(), "run tools/patches_page.py"
 
 
 def test_planted_faults_are_found(declared):
@@ -96,8 +135,11 @@ def test_planted_faults_are_found(declared):
         "class AMixin:\n _new = print",
         "'_new' in names",
         "import torch\ntorch.save = print",
+        "import torch\nCLASSES = [torch.Tensor]\nfor each in CLASSES: each.new = print",
     ):
         assert len(list(faults_of(planted, "teson.launch.state.x", declared))) == 1, planted
+    for planted in ("module.Trainer.new = print", "from unittest import mock", "trainer._new"):
+        assert len(list(faults_of(planted, "teson.torchrun.x", declared))) == 1, planted
 
 
 def test_the_package_keeps_to_its_layers(declared):

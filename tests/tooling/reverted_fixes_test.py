@@ -103,7 +103,7 @@ BUGS = {
         symptom=r"expect\(unused",
     ),
     "17fe7eac-save_at_sigterm": Bug(
-        file="torchrun/processes.py",
+        file="torchrun/node/processes.py",
         fixed="clean=is_clean",
         reverted="clean=code == 0",
         test=SIGTERM,
@@ -111,7 +111,7 @@ BUGS = {
     ),
     "17fe7eac-another_runs_checkpoint": Bug(
         file="torchrun/protection.py",
-        fixed='bool(job["options"]["resume"])',
+        fixed='bool(job.options["resume"])',
         reverted="False",
         test=SIGTERM,
         symptom="'neither wrote nor resumed from' was not said",

@@ -3,6 +3,7 @@
 import os
 import re
 import tempfile
+from collections import UserDict
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ from harness import SOURCE
 from teson.common.kept_files import KeptFiles
 from teson.torchrun import messages
 from teson.torchrun.checkpoints import resume_arguments
+from teson.torchrun.launchers import _as_a_shell_reads
+from teson.torchrun.sampling import leaves
 
 pytestmark = pytest.mark.one_process
 
@@ -33,8 +36,8 @@ def chosen(resume, *saves, began_ns=0):
         dict(save=-age, stage=0, paths=[os.path.realpath(path)], complete=is_complete, written=True)
         for age, (path, is_complete) in enumerate(saves)
     ]
-    job = {"saves": records, "rejected": [], "run_began_ns": began_ns, "may_have_saved": True}
-    return " ".join(resume_arguments(job | {"options": {"resume": resume}}).words) or None
+    past = {"saves": records, "rejected": [], "run_began_ns": began_ns, "may_have_saved": True}
+    return " ".join(resume_arguments(resume, past, Path("copies")).words) or None
 
 
 def test_a_renamed_checkpoint_is_chosen_and_a_half_overwritten_one_is_not():
@@ -96,4 +99,32 @@ def test_a_save_is_undone_and_redone(size, disk):
 def test_both_sides_declare_the_same_messages(name):
     header = (SOURCE / "teson/cluster/torchrun/messages.h").read_text()
     body = header.split(f"enum class {name} ")[1].split("};")[0]
-    assert re.findall(r"(?m)^  (\w+),", body) == list(getattr(messages, name))
+    kinds = [each.kind for each in getattr(messages, name).__subclasses__()]
+    assert re.findall(r"(?m)^  (\w+),", body) == kinds
+
+
+def test_a_checkpoint_is_filled_into_a_copy_of_a_configuration_file():
+    write_in_order("step_7")
+    Path("resume.json").write_text('{"load": "${checkpoint}", "cost": "$$"}')
+    assert chosen("--config={step_*>resume.json}") == "--config=copies/resume.json"
+    assert Path("copies/resume.json").read_text() == '{"load": "step_7", "cost": "$$"}'
+    with pytest.raises(ValueError, match="'step_7' that holds"):
+        chosen("{nothing_yet_*>step_7}")
+
+
+def test_deepspeeds_environment_file_is_read_as_by_a_shell():
+    lines = {"IFNAME": '"eth0"', "PATH": "/opt:$PATH", "WORDS": "a b", "BOTH": "$IFNAME,ib0"}
+    found = _as_a_shell_reads(lines, {"PATH": "/bin"})
+    assert found == {"IFNAME": "eth0", "PATH": "/opt:/bin", "WORDS": "a b", "BOTH": "eth0,ib0"}
+    assert _as_a_shell_reads({"FLAGS": '"-O2 -g"  # why'}, {}) == {"FLAGS": "-O2 -g"}
+
+
+def test_a_mapping_that_iterates_over_its_rows_is_read_by_its_keys():
+    class TensorDict(UserDict):
+        def __iter__(self):
+            return iter([TensorDict()])
+
+        def keys(self):
+            return self.data.keys()
+
+    assert list(leaves(TensorDict(b=2, a=1))) == [1, 2]

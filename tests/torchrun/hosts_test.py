@@ -154,7 +154,7 @@ def test_the_flight_recorder_names_a_hung_gpu(case):
 
 @pytest.mark.forks("torch")
 def test_a_hang_within_a_step_ends_by_default(case):
-    run = start(case, *TWO, DDP, "out", "hangs_in_forward")
+    run = start(case, *TWO, "--resume=flag", DDP, "out", "hangs_in_forward")
     expect(run.wait(600), 0, MATCHES, "rank 1 on", "unfinished: gloo:all_reduce")
     assert re.search(r"no rank has moved within a step for 12[01] s", run.text()), run.text()
 
@@ -182,7 +182,8 @@ def test_ranks_follow_node_rank_and_a_spare_takes_the_vacant_one(case):
         each.wait()
 
 
-def test_a_host_whose_rank_survives_sigkill_is_replaced(case):
+@pytest.mark.parametrize("is_only_slow", [False, True])
+def test_a_host_whose_rank_survives_sigkill_is_replaced(case, is_only_slow):
     """As long as a process is traced, its parent does not see it end."""
     ptrace_seize = 0x4206
     first = "echo $$ > pid.$RANK; exec sleep 600"
@@ -197,8 +198,14 @@ def test_a_host_whose_rank_survives_sigkill_is_replaced(case):
         if ctypes.CDLL(None).ptrace(ptrace_seize, surviving, None, None) != 0:
             pytest.skip("processes cannot be traced here")
         os.kill(failing, signal.SIGKILL)
+        if is_only_slow:
+            time.sleep(30)
+            os.waitpid(surviving, 0)
+            assert not blamed(expect(run, 0)) and hosts_by_rank(run, 1) == hosts_by_rank(run, 0)
+            return
         expect(run, 0, "a rank has survived SIGKILL")
         os.waitpid(surviving, 0)
+    assert not (run.folder / "bad_hosts.tsv").exists()
     kept, bad = hosts_by_rank(run, 0)
     assert blamed(run) == [bad], run.text()
     assert hosts_by_rank(run, 1) == [kept, *set(cluster.hosts) - {kept, bad}], run.text()

@@ -6,6 +6,7 @@ import signal
 import subprocess
 
 import pytest
+from interpreter import PYTHON
 from operating import two_hosts
 from torchrunning import DDP, MATCHES, SCRIPTS, TWO, expect, free_port, start
 
@@ -159,7 +160,12 @@ def test_nodes_that_find_different_checkpoints_are_named(case):
     options, variables = two_hosts(case)
     script = "[ $RANK$TORCHELASTIC_RESTART_COUNT != 00 ] || { echo 1 > run/state; exit 1; }"
     words = ["--nnodes=2", *options, "--resume={run/state}", "--no-python", "sh", "-c", script]
-    expect(start(case, *words, **variables), 0, '["run/state"] on', "where all nodes see them")
+    expect(
+        start(case, *words, **variables),
+        0,
+        "'run/state', which only some nodes find",
+        "where all nodes see them",
+    )
 
 
 def test_open_handles_and_hard_links_see_a_save(case, edited):
@@ -252,3 +258,57 @@ def test_a_restart_is_no_part_of_a_step_and_the_report_has_its_verdict(case, edi
     run = expect(start(case, *script, FAULTS="kill:14"), 0)
     assert max(each["seconds"] for each in run.lines("metrics.jsonl")[13:]) < 10
     assert re.search(f"resumed from step 10 .{MATCHES}", (run.folder / "report.html").read_text())
+
+
+def test_lost_weights_are_noticed_although_the_rate_warms_up_from_zero(case, edited):
+    script = edited({"0.99**n": "min(n / 5, 1)"})
+    expect(start(case, *script, "no_net", FAULTS="kill:14"), 1, "wrong resume")
+
+
+def test_an_error_after_the_final_export_does_not_repeat_the_training(case, edited):
+    ending = "torch.save(net.state_dict(), 'final'); raise PermissionError"
+    script = edited({"step % 5 == 0": "False", "print_weights(net)": ending})
+    run = expect(start(case, *script), 1, "had exported its weights")
+    assert len(run.lines("metrics.jsonl")) == 20
+
+
+@pytest.mark.cold
+def test_a_rank_that_refuses_its_folder_gets_the_blame(case, edited):
+    script = edited({BEFORE_LOOP: "if first and rank == 0: sys.exit()\n" + BEFORE_LOOP})
+    run = expect(start(case, *TWO, "--max-restarts=1", *script, FAULTS="kill:14"), 1)
+    assert re.match("rank 0 .* its script ended .* --resume", run.summary()["reason"]), run.text()
+
+
+def test_deleting_a_checkpoint_makes_room_for_the_next(case, edited):
+    """The run folder is on the same disk, where each file would fit twice, but not all of them."""
+    if subprocess.run(["unshare", "-rm", "true"]).returncode:
+        pytest.skip("user namespaces are not allowed here")
+    save = (
+        "    if step % 5 == 0:\n"
+        "        __import__('shutil').rmtree(f'{out}/{step - 5}', ignore_errors=True)\n"
+        "        net.state_dict(); os.mkdir(f'{out}/{step}')\n"
+        "        for part in range(8): open(f'{out}/{step}/{part}', 'wb').write(bytes(2 << 20))\n"
+    )
+    (case.folder / "out").mkdir()
+    mount = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=28m none out && "$@"', "sh"]
+    run = start(case, "--max-restarts=0", *edited({STRIKE: save}), name="out/run", prefix=mount)
+    expect(run, 0, "no room for a second checkpoint")
+
+
+def test_cached_files_are_neither_staged_nor_kept(case, edited):
+    audit = (
+        "ours = []\n"
+        "sys.addaudithook(lambda name, _: name in ('os.rename', 'os.link') and ours.append(name))\n"
+        "def cache(): [torch.save({'x': torch.ones(9)}, f'out/{n}') for n in range(200)]\n"
+        "cache(); cache(); assert not ours\n"
+    )
+    during = "    if step == 3: cache(); assert len(ours) <= 16\n"
+    script = edited({BEFORE_LOOP: audit + BEFORE_LOOP, STRIKE: during})
+    expect(start(case, "--max-restarts=0", *script), 0)
+
+
+@pytest.mark.waits
+def test_a_slow_import_is_not_taken_for_missing_hooks(case):
+    script = "import time; time.sleep(65); print('imported')"
+    run = expect(start(case, "--no-python", PYTHON, "-c", script), 0, "imported")
+    assert "our hooks" not in run.text()

@@ -7,7 +7,18 @@ import signal
 
 import pytest
 from harness import wait_until
-from torchrunning import DDP, TWO, command, expect, free_port, start
+from torchrunning import (
+    DDP,
+    MATCHES,
+    SCRIPTS,
+    TWO,
+    command,
+    expect,
+    free_port,
+    start,
+    torchrun,
+    weights,
+)
 
 
 def test_a_script_that_starts_over_is_stopped_and_then_resumed(case):
@@ -90,3 +101,12 @@ def test_what_is_not_supported_is_refused_by_name(case):
         "missing.py": "there is no script 'missing.py'",
     }.items():
         expect(start(case, *option.split(), DDP), 2, text)
+
+
+@pytest.mark.slow
+@pytest.mark.forks("transformers")
+def test_a_trainer_resumes_from_a_snapshot_with_torchruns_weights(case):
+    script = [SCRIPTS / "trainer_traps.py", "epoch"]
+    run = start(case, *TWO, "--snapshots=0", *script, "out", KILL_AFTER=6)
+    expect(run, 0, f"{MATCHES}; from a snapshot")
+    assert weights(run.text()) == weights(torchrun(case, "--standalone", *TWO, *script, "plain"))

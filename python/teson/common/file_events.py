@@ -43,10 +43,14 @@ def listen(listener: Callable[[FileEvent], None]) -> None:
     _listeners.append(listener)
 
 
+def is_muted() -> bool:
+    return getattr(_thread, "is_muted", False)
+
+
 @contextmanager
 def muted() -> Iterator[None]:
     """Hides this thread's changes from the listeners."""
-    was_muted = getattr(_thread, "is_muted", False)
+    was_muted = is_muted()
     _thread.is_muted = True
     try:
         yield
@@ -55,7 +59,7 @@ def muted() -> Iterator[None]:
 
 
 def announce(event: FileEvent) -> None:
-    if getattr(_thread, "is_muted", False) or not _holds_data(event.path):
+    if is_muted() or not _holds_data(event.path):
         return
     with muted():
         for listener in _listeners:

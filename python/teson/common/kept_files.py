@@ -16,7 +16,7 @@ from pathlib import Path
 
 from teson.common.file_events import Change, FileEvent, muted
 
-_SMALL_BYTES_MAX = 1 << 20
+SMALL_BYTES_MAX = 1 << 20
 
 
 def files_in(path: str | Path) -> Iterator[Path]:
@@ -48,19 +48,29 @@ class KeptFiles:
         self._hidden_name = f".teson-kept-{_short_name(self.folder)}"
 
     @muted()
-    def keep(self, file: Path, *, is_truncated: bool = False, may_copy: bool = True) -> None:
+    def keep(
+        self,
+        file: Path,
+        *,
+        is_truncated: bool = False,
+        may_link: bool = True,
+        may_hide: bool = True,
+        may_copy: bool = True,
+    ) -> None:
         """Call it before the change. Raises OSError if the file cannot be kept.
 
         `is_truncated`: the file will be written in place, which would change a hard link too.
-        `may_copy`: a large file is copied if its file system has no hard links.
+        `may_link`: a large file is kept as a hard link.
+        `may_hide`: that link may lie in a hidden folder, if ours is on another file system.
+        `may_copy`: a large file is copied if it cannot be linked.
         """
         name = file.relative_to("/")
         status = file.lstat()
         copies = [store / name for store in self._stores() if os.path.lexists(store / name)]
         copy = copies[0] if copies else None
-        is_small = status.st_size <= _SMALL_BYTES_MAX
-        if not copy and not is_small:
-            copy = self._link(file)
+        is_small = status.st_size <= SMALL_BYTES_MAX
+        if not copy and not is_small and may_link:
+            copy = self._link(file, may_hide)
         if not copy:
             if not (is_small or may_copy):
                 raise OSError(f"the file system of '{file}' has no hard links")
@@ -120,10 +130,14 @@ class KeptFiles:
 
     @muted()
     def discard(self) -> None:
+        for folder in self.folders():
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def folders(self) -> list[Path]:
+        """All that hold these files."""
         # Another host may have removed our links already, but not what is on this one's disks.
         local = [disk / self._hidden_name for disk in self.folder.parent.glob(".disk-*")]
-        for folder in (*self._stores(), *local, self.folder):
-            shutil.rmtree(folder, ignore_errors=True)
+        return [*self._stores(), *local, self.folder]
 
     def _stores(self) -> list[Path]:
         with contextlib.suppress(FileNotFoundError):  # Another process may discard it.
@@ -146,14 +160,14 @@ class KeptFiles:
         finally:
             unfinished.unlink(missing_ok=True)
 
-    def _link(self, file: Path) -> Path | None:
+    def _link(self, file: Path, may_hide: bool) -> Path | None:
         """Tries our own folder, and then those of the file's file system, from the top."""
         own = self.folder / "files"
         own.mkdir(parents=True, exist_ok=True)
         hidden = self._hidden_name
         device = file.lstat().st_dev
         places = [each / hidden for each in reversed(file.parents) if each.stat().st_dev == device]
-        for store in (own, *places):
+        for store in (own, *places) if may_hide else [own]:
             copy = store / file.relative_to("/")
             try:
                 store.mkdir(mode=0o700, exist_ok=True)

@@ -9,9 +9,8 @@ import signal
 import socket
 import struct
 import threading
-from typing import Any
 
-from teson.torchrun.messages import Kind, Message
+from teson.torchrun.messages import Message, decode
 
 # It names the abstract socket at which a launched process and its descendants reach their node.
 NODE_VARIABLE = "TESON_NODE"
@@ -35,9 +34,9 @@ class Channel:
         self._lock = threading.RLock()  # A signal handler may save.
         self._rest = b""
 
-    def send(self, kind: Kind, **fields: Any) -> None:
+    def send(self, message: Message) -> None:
         """The end of the other side shows in `receive`."""
-        line = _ENCODER.encode({"kind": kind, **fields}) + "\n"
+        line = _ENCODER.encode({"kind": message.kind, **vars(message)}) + "\n"
         with self._lock, contextlib.suppress(ConnectionError):
             self.socket.sendall(line.encode(errors="replace"), socket.MSG_NOSIGNAL)
 
@@ -50,4 +49,4 @@ class Channel:
         if not piece:
             raise EOFError
         *lines, self._rest = (self._rest + piece).split(b"\n")
-        return [json.loads(line.decode()) for line in lines]
+        return [decode(json.loads(line.decode())) for line in lines]

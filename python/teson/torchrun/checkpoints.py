@@ -8,30 +8,45 @@ import os
 import re
 import shlex
 from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
 
 from teson.common.kept_files import files_in
-from teson.torchrun.messages import Message
+from teson.torchrun.messages import Past, SaveRecord
 
-_PATTERN = re.compile(r"(?<!\$)\{(#?)([^{}]+)\}")
-_NO_PATTERN = "--resume"  # the choice where the script finds the path itself
+_PATTERN = re.compile(r"(?<!\$)\{(#?)([^{}>]+)(?:>([^{}]+))?\}")
+NO_PATTERN = "--resume"  # the choice where the script finds the path itself
 _INDEXES = ("trainer_state.json", ".metadata")  # Their writers end with these files.
+_PLACEHOLDER = b"${checkpoint}"
 _SIZE_TOLERANCE = 0.01
 
 
 class _Candidate:
-    """`saves` are the run's, newest first."""
+    """`saves` are the run's, newest first. Files are examined only if these leave a doubt."""
 
-    def __init__(self, path: str, saves: list[Message]) -> None:
+    def __init__(self, path: str, saves: list[SaveRecord]) -> None:
         self.path = path
-        place = os.path.realpath(path)
-        self._files = {file: file.lstat() for file in files_in(place)}
-        self.size = sum(each.st_size for each in self._files.values())
-        self.changed_ns = max((each.st_mtime_ns for each in self._files.values()), default=0)
+        place = self._place = os.path.realpath(path)
         self.saves = [
             save
             for save in saves
             if any(f"{each}/".startswith(f"{place}/") for each in save["paths"])
         ]
+
+    @cached_property
+    def _files(self) -> dict[Path, os.stat_result]:
+        return {file: file.lstat() for file in files_in(self._place)}
+
+    @property
+    def size(self) -> int:
+        return sum(each.st_size for each in self._files.values())
+
+    @property
+    def changed_ns(self) -> int:
+        return max((each.st_mtime_ns for each in self._files.values()), default=0)
+
+    def has_data(self) -> bool:
+        return any(file.lstat().st_size for file in files_in(self._place))
 
     def seems_whole(self, previous: _Candidate | None) -> bool:
         if self.saves and self.saves[0]["complete"]:
@@ -47,21 +62,25 @@ class _Candidate:
         return has_all_bytes and len(self._files) >= len(previous._files)
 
 
-def usable_checkpoints(paths: list[str], job: Message, stage: int | None = None) -> list[str]:
+def usable_checkpoints(paths: list[str], past: Past, stage: int | None = None) -> list[str]:
     """Those that this run has written, by whatever means, and that seem whole. Newest first.
 
     With a `stage`, those that another stage has overwritten are left out.
     """
-    every = [_Candidate(path, job["saves"]) for path in sorted({*paths} - {*job["rejected"]})]
-    recorded = [each for each in every if each.saves and each.size]
+    every = [_Candidate(path, past["saves"]) for path in sorted({*paths} - {*past["rejected"]})]
+    recorded = [each for each in every if each.saves and each.has_data()]
     recorded = [each for each in recorded if stage in (None, each.saves[0]["stage"])]
-    recorded.sort(key=lambda each: (each.saves[0]["save"], each.size))
-    since_ns = max([job["run_began_ns"], *(each.changed_ns for each in recorded)])
-    unseen = [each for each in every if not each.saves and each.size and each.changed_ns > since_ns]
-    unseen.sort(key=lambda each: each.changed_ns)
-    # Another run may have written these, unless another program has renamed our newest one.
-    if recorded and any(map(os.path.exists, job["saves"][0]["paths"])):
-        unseen.clear()
+    numbers = [each.saves[0]["save"] for each in recorded]
+    if len(set(numbers)) < len(numbers):  # Of several paths of one save, the largest counts.
+        recorded.sort(key=lambda each: each.size)
+    recorded.sort(key=lambda each: each.saves[0]["save"])
+    unseen = []
+    # Another run may have written the others, unless another program has renamed our newest one.
+    if not recorded or not any(map(os.path.exists, past["saves"][0]["paths"])):
+        since_ns = max([past["run_began_ns"], *(each.changed_ns for each in recorded)])
+        unseen = [each for each in every if not each.saves and each.size]
+        unseen = [each for each in unseen if each.changed_ns > since_ns]
+        unseen.sort(key=lambda each: each.changed_ns)
     whole: list[_Candidate] = []
     for candidate in recorded + unseen:
         if candidate.seems_whole(previous=whole[-1] if whole else None):
@@ -89,10 +108,17 @@ def _parse(text: str) -> tuple[list[str], list[str]]:
     return words, [match[2] for word in words for match in _PATTERN.finditer(word)]
 
 
-def unmatched_patterns(job: Message) -> list[str]:
-    patterns = _parse(job["options"]["resume"])[1]
-    folder = glob.escape(job["folder"])  # The script may have left it.
-    return [each for each in patterns if not glob.glob(os.path.join(folder, each))]
+def unmatched_patterns(resume: str, folder: str) -> list[str]:
+    """`folder`: the working directory, which the script may have left."""
+    escaped = glob.escape(folder)
+    return [each for each in _parse(resume)[1] if not glob.glob(os.path.join(escaped, each))]
+
+
+def _read_template(name: str) -> bytes:
+    """A configuration file for a script that takes its checkpoint from nowhere else."""
+    if not os.path.isfile(name) or _PLACEHOLDER not in (text := Path(name).read_bytes()):
+        raise ValueError(f"--resume: expected a file '{name}' that holds {_PLACEHOLDER.decode()}")
+    return text
 
 
 @dataclass
@@ -103,19 +129,24 @@ class Resume:
     warning: str = ""
 
 
-def resume_arguments(job: Message) -> Resume:
-    """The words of --resume, as soon as there may be a checkpoint."""
-    words, patterns = _parse(job["options"]["resume"])
-    if not patterns:
-        is_due = words and job["may_have_saved"] and _NO_PATTERN not in job["rejected"]
-        return Resume(words, chosen=[_NO_PATTERN]) if is_due else Resume()
+def resume_arguments(resume: str, past: Past, copies: Path) -> Resume:
+    """The words of --resume, as soon as there may be a checkpoint.
 
-    found = {pattern: usable_checkpoints(glob.glob(pattern), job) for pattern in patterns}
+    `copies`: the folder for filled-in configuration files.
+    """
+    words, patterns = _parse(resume)
+    matches = (match for word in words for match in _PATTERN.finditer(word))
+    templates = {match[3]: _read_template(match[3]) for match in matches if match[3]}
+    if not patterns:
+        is_due = words and past["may_have_saved"] and NO_PATTERN not in past["rejected"]
+        return Resume(words, chosen=[NO_PATTERN]) if is_due else Resume()
+
+    found = {pattern: usable_checkpoints(glob.glob(pattern), past) for pattern in patterns}
     for pattern in (each for each in patterns if not found[each]):
-        if any(save["complete"] for save in job["saves"]):
+        if any(save["complete"] for save in past["saves"]):
             text = f"--resume is left out: no complete checkpoint matches {{{pattern}}}"
             return Resume(warning=text)
-        if not job["may_have_saved"] and (earlier := glob.glob(pattern)):
+        if not past["may_have_saved"] and (earlier := glob.glob(pattern)):
             return Resume(
                 warning=f"--resume is left out, since this run has not saved '{max(earlier)}'. To "
                 "go on from it, stop now, and name it in the script's own arguments"
@@ -124,7 +155,13 @@ def resume_arguments(job: Message) -> Resume:
 
     def fill(match: re.Match[str]) -> str:
         path = found[match[2]][0]
-        return _number_in(path, match[2]) if match[1] else path
+        value = _number_in(path, match[2]) if match[1] else path
+        if not match[3]:
+            return value
+        copies.mkdir(parents=True, exist_ok=True)
+        copy = copies / os.path.basename(match[3])
+        copy.write_bytes(templates[match[3]].replace(_PLACEHOLDER, os.fsencode(value)))
+        return str(copy)
 
     return Resume(
         words=[_PATTERN.sub(fill, word) for word in words],

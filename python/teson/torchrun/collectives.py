@@ -9,13 +9,17 @@ import pickle
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
-from teson.torchrun.messages import Message
+from teson.torchrun import messages
 
 # The functions that dump torch's flight recorders, by backend.
 _RECORDERS = {"nccl": "_dump_nccl_trace", "gloo": "_dump_fr_trace"}
 _RECORDER_SECONDS = 30
 _TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/link_check.py
+_DEFAULT_TIMEOUT_SECONDS = (600, 1800)  # of NCCL, and of gloo and most frameworks
+
+Entry = dict[str, Any]  # of a flight recorder
 
 
 def issued_collectives() -> dict[str, int]:
@@ -30,6 +34,15 @@ def issued_collectives() -> dict[str, int]:
     return issued
 
 
+def has_own_timeout() -> bool:
+    """Whether the script has said how long a collective may wait."""
+    with contextlib.suppress(LookupError, AttributeError, RuntimeError):
+        group = sys.modules["torch.distributed"].group.WORLD
+        timeout = group._get_backend(group._device_types[0]).options._timeout
+        return timeout.total_seconds() not in _DEFAULT_TIMEOUT_SECONDS
+    return False
+
+
 def _dump(backend: str, **options: bool) -> bytes:
     """An empty record if this torch has no such recorder, or one without these options."""
     with contextlib.suppress(KeyError, AttributeError, TypeError, RuntimeError):
@@ -38,10 +51,10 @@ def _dump(backend: str, **options: bool) -> bytes:
     return pickle.dumps({})
 
 
-def unfinished_collectives(backend: str) -> list[Message]:
+def unfinished_collectives(backend: str) -> list[Entry]:
     """The flight recorder's entry for the first one of each process group."""
     record = pickle.loads(_dump(backend, includeStackTraces=False))
-    first: dict[str, Message] = {}
+    first: dict[str, Entry] = {}
     for entry in record.get("entries", []):
         group = entry["process_group"][0]
         first.setdefault(group, entry)
@@ -60,7 +73,7 @@ class GpuQueue:
 
     def __init__(self) -> None:
         self.has_graphs = False
-        self._entries: list[Message] = []
+        self._entries: list[Entry] = []
         self._due = 0.0
 
     def update(self, is_stuck: bool) -> None:
@@ -97,8 +110,8 @@ def save_flight_records(logs: Path, rank: int) -> str:
     return text
 
 
-def describe_setup() -> Message:
-    """What a test needs to communicate as this rank does. Only for the thread that trains."""
+def describe_setup() -> messages.Setup:
+    """Only for the thread that trains."""
     import torch
     import torch.distributed as dist
 
@@ -111,10 +124,5 @@ def describe_setup() -> Message:
     else:
         gpu = None
     has_group = dist.is_available() and dist.is_initialized()
-    return {
-        "python": sys.executable,
-        "environment": dict(os.environ),
-        "backend": dist.get_backend_config() if has_group else "",
-        "gpu": gpu,
-        "has_room": has_room,
-    }
+    backend = dist.get_backend_config() if has_group else ""
+    return messages.Setup(sys.executable, dict(os.environ), backend, gpu, has_room)

@@ -10,11 +10,14 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import subprocess
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
-from unittest import mock
+
+from teson.common.dependency import MissingName, Original
+from teson.torchrun.patches import ACCELERATE, DEEPSPEED, PYTHON
 
 # We do not start the ranks through DeepSpeed's own code, which implements these.
 _DEEPSPEED_REFUSED = ("autotuning", "bind_cores_to_rank", "elastic_training", "venv_script")
@@ -33,6 +36,22 @@ def _literal(words: Iterable[str]) -> list[str]:
 def _variables_in(text: str) -> dict[str, str]:
     pairs = (line.partition("=") for line in text.splitlines())
     return {name.strip(): value.strip() for name, sign, value in pairs if sign}
+
+
+def _as_a_shell_reads(variables: dict[str, str], environment: dict[str, str]) -> dict[str, str]:
+    """DeepSpeed has a shell export each value, and quotes one that has spaces."""
+    found: dict[str, str] = {}
+    for name, value in variables.items():
+        if name.isidentifier():
+            word = value if value.startswith(("'", '"')) else f'"{value}"'
+            command = f'export {name}={word}\n printf %s "${name}"'
+            done = subprocess.run(command, shell=True, env=environment | found, capture_output=True)
+            if done.returncode != 0:
+                _refuse(
+                    f"a shell cannot read {name} in DeepSpeed's environment file; check its quotes"
+                )
+            found[name] = os.fsdecode(done.stdout)
+    return found
 
 
 class Translation:
@@ -73,16 +92,18 @@ class Translation:
         def elsewhere(*_: object) -> NoReturn:
             _refuse("accelerate's launchers for TPUs and SageMaker are not supported")
 
-        launch.simple_launcher = one_process
-        launch.prepare_deepspeed_cmd_env = prepare_deepspeed
-        launch.tpu_launcher = launch.tpu_pod_launcher = launch.sagemaker_launcher = elsewhere
-        with mock.patch("torch.distributed.run.run", self._torchrun):
-            launch.launch_command(arguments)
+        ACCELERATE.replace(f"{launch.__name__}:simple_launcher", one_process)
+        ACCELERATE.replace(f"{launch.__name__}:prepare_deepspeed_cmd_env", prepare_deepspeed)
+        for name in ("tpu_launcher", "tpu_pod_launcher", "sagemaker_launcher"):
+            with contextlib.suppress(MissingName):
+                ACCELERATE.replace(f"{launch.__name__}:{name}", elsewhere)
+        ACCELERATE.replace("torch.distributed.run:run", self._torchrun)
+        launch.launch_command(arguments)
 
     def deepspeed(self, words: list[str]) -> None:
         from deepspeed.launcher import runner
 
-        with mock.patch.object(argparse.ArgumentParser, "parse_args", lambda parser, **_: parser):
+        with PYTHON.wrapping("argparse:ArgumentParser.parse_args", lambda _, parser, **__: parser):
             parser = runner.parse_args()
         arguments = self._parse(parser, words)
         for name in _DEEPSPEED_REFUSED:
@@ -91,8 +112,11 @@ class Translation:
         if not getattr(arguments, "no_ssh", False):  # Tesón reaches the hosts, and finds rank 0.
             arguments.no_ssh_check = True
             arguments.master_addr = arguments.master_addr or "127.0.0.1"
-        runner.parse_args = lambda *_: arguments
-        runner.encode_world_info = lambda slots: self._run_deepspeed(arguments, slots)
+        DEEPSPEED.replace(f"{runner.__name__}:parse_args", lambda *_: arguments)
+        DEEPSPEED.replace(
+            f"{runner.__name__}:encode_world_info",
+            lambda slots: self._run_deepspeed(arguments, slots),
+        )
         runner.main()
 
     def _parse(self, parser: argparse.ArgumentParser, words: list[str]) -> argparse.Namespace:
@@ -104,10 +128,12 @@ class Translation:
                     parser.add_argument(name, dest="teson", action="append_const", const=name)
                 else:
                     parser.add_argument(name, dest="teson", action="append", type=option.__add__)
-        # argparse would take the script's own options for ambiguous abbreviations of ours.
-        expand = parser._get_option_tuples
-        with mock.patch.object(parser, "_get_option_tuples") as abbreviated:
-            abbreviated.side_effect = lambda word: [m for m in expand(word) if m[0].dest != "teson"]
+
+        def expand(plain: Original, *given: object) -> list[Any]:
+            """argparse would take the script's own options for ambiguous abbreviations of ours."""
+            return [match for match in plain(*given) if match[0].dest != "teson"]
+
+        with PYTHON.wrapping("argparse:ArgumentParser._get_option_tuples", expand):
             arguments = parser.parse_args(words)
         self._given += vars(arguments).pop("teson") or []
         return arguments
@@ -164,9 +190,8 @@ class Translation:
         exported = {name: value for name, value in environment.items() if name.startswith(prefixes)}
         for folder in runner.DEEPSPEED_ENVIRONMENT_PATHS:
             with contextlib.suppress(FileNotFoundError):
-                exported |= _variables_in(
-                    Path(folder, runner.DEEPSPEED_ENVIRONMENT_NAME).read_text()
-                )
+                text = os.fsdecode(Path(folder, runner.DEEPSPEED_ENVIRONMENT_NAME).read_bytes())
+                exported |= _as_a_shell_reads(_variables_in(text), environment | exported)
         self._exported = exported | self._exported  # The file may be from an earlier launch.
         environment |= self._exported
 
@@ -208,4 +233,6 @@ def main() -> None:
             translation.deepspeed(words)
     except ModuleNotFoundError as error:
         _refuse(f"{error} in '{sys.executable}'; activate its environment, or set TESON_PYTHON")
+    except MissingName as error:
+        _refuse(f"`teson {launcher}` cannot work with {error}")
     _refuse(f"this release of {launcher} has started the script without Tesón")

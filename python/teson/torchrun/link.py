@@ -11,30 +11,23 @@ import json
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar
 
 from teson.common.file_events import muted
 from teson.program import LIBRARY
-from teson.torchrun import collectives
+from teson.torchrun import collectives, messages
 from teson.torchrun.channel import STACK_SIGNAL, Channel, pid_of_peer
-from teson.torchrun.messages import (
-    Kind,
-    Local,
-    Message,
-    NodeReport,
-    Order,
-    RankReport,
-    Stuck,
-    Verdict,
-)
+from teson.torchrun.messages import Stuck, Verdict
 
 # A poll reaches the ranks at slightly different times, so only counts that stand still compare.
 _STEADY_SECONDS = 0.02
 _SETUP_SECONDS = 10
 _IN_LIBRARY = threading.Lock()
+_Result = TypeVar("_Result")
 
 
 class Claim(enum.IntEnum):
@@ -53,7 +46,7 @@ class Link:
         self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
         self.gpu_queue = collectives.GpuQueue()
         self._node = node
-        self._has_hook_failed = False
+        self._failed_hooks: set[str] = set()
         self._connect()
         os.register_at_fork(after_in_child=self._on_fork)
 
@@ -68,11 +61,10 @@ class Link:
         job_file, self._stacks = descriptors
         os.set_inheritable(self._stacks, False)
         with open(job_file) as file:
-            self.job: Message = json.load(file)
-        self.rank: int = self.job["rank"]
-        self.world_size: int = self.job["world_size"]
-        self.verdict = Verdict(self.job["verdict"])
-        self.is_forked = False
+            self.job = messages.Job(**json.load(file))
+        self.rank: int = self.job.rank
+        self.world_size: int = self.job.world_size
+        self.is_detached = False  # It is a fork, or has outlived the job.
         self.may_write = threading.Semaphore(0)
         self._claim = Claim.NONE
         self._in_torch = threading.Lock()
@@ -81,29 +73,34 @@ class Link:
         self._boundaries = 0
         self._is_held = False
         self._save_at: set[int] = set()
-        self._snapshot_at: dict[int, Message] = {}
-        self.due_snapshot: Message | None = None  # until it has been taken
+        self._snapshot_at: dict[int, messages.SnapshotOrder] = {}
+        self.due_snapshot: messages.SnapshotOrder | None = None  # until it has been taken
 
-    def send(self, kind: Kind, **fields: Any) -> None:
-        if not self.is_forked:
-            self._channel.send(kind, **fields)
+    @property
+    def verdict(self) -> Verdict:
+        return self.job.past["verdict"]
+
+    def send(self, message: messages.Message) -> None:
+        if not self.is_detached:
+            self._channel.send(message)
 
     def warn(self, text: str) -> None:
         """The controller shows each text once."""
-        self.send(NodeReport.WARNING, text=text)
+        self.send(messages.Notice(text=text))
 
-    def guarded(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    def guarded(self, function: Callable[..., _Result], *arguments: Any) -> _Result | None:
         """An unknown version of a library must cost the check, and not the run."""
         try:
             return function(*arguments)
         except Exception as error:
-            if not self._has_hook_failed:
+            if function.__name__ not in self._failed_hooks:
                 self.warn(f"not checked in full: {function.__name__} raised {error!r}")
-            self._has_hook_failed = True
+            self._failed_hooks.add(function.__name__)
+            return None
 
     def join(self, claim: Claim) -> None:
         """Of the processes that claim one rank, the node follows that with the strongest claim."""
-        if self.is_forked:
+        if self.is_detached:
             self._connect()
         if claim <= self._claim:
             return
@@ -112,15 +109,18 @@ class Link:
             threading.Thread(target=self._listen, name="teson", daemon=True).start()
             # A daemon thread that is inside torch when Python finalizes aborts the process.
             atexit.register(self._in_torch.acquire, timeout=1)
+            atexit.register(self._on_exit)
         self._claim = claim
         if claim > Claim.IMPORTS_TORCH:
             self._follow_inner_launcher()
         self.send(
-            RankReport.JOINED,
-            rank=self.rank,
-            world_size=self.world_size,
-            claim=claim,
-            is_tentative=claim == Claim.IMPORTS_TORCH,
+            messages.Joined(
+                rank=self.rank,
+                world_size=self.world_size,
+                claim=claim,
+                is_tentative=claim == Claim.IMPORTS_TORCH,
+                has_own_timeout=collectives.has_own_timeout(),
+            )
         )
         self._setup_due = 0
         self.send_setup()
@@ -130,7 +130,7 @@ class Link:
         if time.monotonic() >= self._setup_due:
             self._setup_due = time.monotonic() + _SETUP_SECONDS
             if setup := self.guarded(collectives.describe_setup):
-                self.send(Local.SETUP, **setup)
+                self.send(setup)
 
     def should_save(self) -> bool:
         """All ranks call it once between two steps, and all get the same answer."""
@@ -144,8 +144,12 @@ class Link:
         with self._agreement:
             self._agreement.wait_for(lambda: self.verdict != Verdict.PENDING, seconds)
 
+    def _on_exit(self) -> None:
+        if not hasattr(sys, "last_value"):  # Python sets it for an uncaught exception.
+            self.send(messages.Returned())
+
     def _on_fork(self) -> None:
-        self.is_forked = True
+        self.is_detached = True
         with contextlib.suppress(OSError):
             self._channel.socket.close()  # Otherwise the node would miss the parent's end.
 
@@ -158,7 +162,7 @@ class Link:
         else:
             rank = int(os.environ.get("RANK", 0))
             world_size = int(os.environ.get("WORLD_SIZE", 0))
-        if world_size > self.job["world_size"] and not self.job["options"]["replicas"]:
+        if world_size > self.job.world_size and not self.job.options["replicas"]:
             self.rank = rank
             self.world_size = world_size
 
@@ -168,21 +172,25 @@ class Link:
         with contextlib.suppress(EOFError):
             while True:
                 for message in self._channel.receive():
+                    if isinstance(message, messages.Released):
+                        self.is_detached = True
+                        return self.may_write.release()
                     self._answer(message)
         # Without its node it might overwrite a successor's files.
-        if self._claim > Claim.IMPORTS_TORCH or self.job["is_launched"]:
+        if self._claim > Claim.IMPORTS_TORCH or self.job.is_launched:
             os.killpg(0, signal.SIGKILL)
 
-    def _poll(self) -> Message:
+    def _poll(self) -> messages.Collectives:
         first = collectives.issued_collectives()
         time.sleep(_STEADY_SECONDS)
         steady = dict(first.items() & collectives.issued_collectives().items())
         total = sum(first.values())
         stuck = self.find_stuck(total)
         self.gpu_queue.update(is_stuck=stuck != Stuck.NO)
-        if self.gpu_queue.has_work():  # A host runs ahead of its GPU, and may wait for it anywhere.
+        # A host runs ahead of its GPU, and may wait for it anywhere.
+        if waits_for_gpu := self.gpu_queue.has_work():
             stuck = Stuck.IN_PASS
-        return {"total": total, "issued": steady | self.gpu_queue.started(), "stuck": stuck}
+        return messages.Collectives(total, steady | self.gpu_queue.started(), stuck, waits_for_gpu)
 
     @muted()
     def _write_native_stack(self, has_records: bool) -> None:
@@ -194,35 +202,34 @@ class Link:
             frames = function()
         text = None
         if has_records:
-            rank = self.job["replica"] * self.world_size + self.rank
-            text = self.guarded(collectives.save_flight_records, Path(self.job["logs"]), rank)
+            rank = self.job.replica * self.world_size + self.rank
+            text = self.guarded(collectives.save_flight_records, Path(self.job.logs), rank)
         os.write(self._stacks, (text or "").encode() + frames + b"\n")
 
-    def _answer(self, message: Message) -> None:
-        kind = message["kind"]
-        if kind == Order.VERDICT:
+    def _answer(self, message: messages.Message) -> None:
+        if isinstance(message, messages.GiveVerdict):
             with self._agreement:
-                self.verdict = Verdict(message["verdict"])
+                self.job.take_verdict(message.verdict)
                 self._agreement.notify_all()
-        elif kind == Order.MAY_WRITE:
+        elif isinstance(message, messages.MayWrite):
             self.may_write.release()
-        elif kind == Order.POLL:
+        elif isinstance(message, messages.Poll):
             with self._in_torch:
                 answer = self.guarded(self._poll)
-            self.send(RankReport.COLLECTIVES, **(answer or {}))
-        elif kind == Local.NATIVE_STACK:
+            self.send(answer or messages.Collectives())
+        elif isinstance(message, messages.DumpStacks):
             threading.Thread(
-                target=self._write_native_stack, args=[message["records"]], daemon=True
+                target=self._write_native_stack, args=[message.records], daemon=True
             ).start()
-        elif kind == Order.HOLD:
+        elif isinstance(message, messages.Hold):
             with self._agreement:
                 self._is_held = True
-                self.send(RankReport.HELD, boundary=self._boundaries + 1)
-        elif kind == Order.SAVE_AT:
+                self.send(messages.Held(boundary=self._boundaries + 1))
+        elif isinstance(message, messages.SaveAt):
             with self._agreement:
                 self._is_held = False
-                if message["saves"]:
-                    self._save_at.add(message["boundary"])
-                if message["snapshot"]:
-                    self._snapshot_at[message["boundary"]] = json.loads(message["snapshot"])
+                if message.saves:
+                    self._save_at.add(message.boundary)
+                if message.snapshot:
+                    self._snapshot_at[message.boundary] = json.loads(message.snapshot)
                 self._agreement.notify_all()

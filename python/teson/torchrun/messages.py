@@ -1,101 +1,554 @@
-"""The kinds of messages. teson/cluster/torchrun/messages.h describes reports and orders."""
+"""The messages between the controller, a node and its ranks.
+
+On the wire, a message is a JSON object whose field "kind" is its class's name in snake case.
+teson/cluster/torchrun/messages.h lists the same kinds, and says when each is sent.
+"""
 
 from __future__ import annotations
 
-from enum import Enum, IntEnum, auto
-from typing import Any
-
-Message = dict[str, Any]
-
-
-class Kind(str, Enum):
-    """It equals its name in lower case, which is a message's field "kind"."""
-
-    @staticmethod
-    def _generate_next_value_(name: str, *_: Any) -> str:
-        return name.lower()
+import enum
+import re
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, TypedDict
 
 
-class NodeReport(Kind):
-    HELLO = auto()
-    READY = auto()
-    OUTPUT = auto()
-    WARNING = auto()
-    REFUSED = auto()
-    CHOSE = auto()
-    SAVE_WANTED = auto()
-    SIGNALLED = auto()
-    STACKS = auto()
-    FAILED = auto()
-    EXITED = auto()
-    ENDED = auto()
-    TESTED = auto()
-    SETTLED = auto()
+class Verdict(str, enum.Enum):
+    """On a resume. A rank never hears of a wrong resume, since the rank is killed."""
+
+    PENDING = "pending"
+    RIGHT = "right"
+    DOUBTFUL = "doubtful"
+    NEW_RUN = "new_run"  # The repeated command is other work, so there was nothing to resume.
 
 
-class RankReport(Kind):
-    JOINED = auto()
-    LEFT = auto()
-    STEP = auto()
-    SAMPLE = auto()
-    WRITE = auto()
-    WRITTEN = auto()
-    MOVED = auto()
-    SAVED = auto()
-    CAN_SAVE = auto()
-    CANNOT_SAVE = auto()
-    HELD = auto()
-    COLLECTIVES = auto()
-    STACK = auto()
-    SNAPSHOT_OFFERED = auto()
-    SNAPSHOT_WRITTEN = auto()
-    SNAPSHOT_FAILED = auto()
-    SNAPSHOT_LOADED = auto()
-    SNAPSHOT_REFUSED = auto()
-    SNAPSHOTS_REMOVED = auto()
-    STAGE_ENDED = auto()
-
-
-class Order(Kind):
-    PREPARE = auto()
-    START = auto()
-    SIGNAL = auto()
-    TERMINATE = auto()
-    STACKS = auto()
-    BEGIN_TESTS = auto()
-    TEST = auto()
-    END_TESTS = auto()
-    SETTLE = auto()
-    VERDICT = auto()
-    MAY_WRITE = auto()
-    POLL = auto()
-    HOLD = auto()
-    SAVE_AT = auto()
-
-
-class Local(Kind):
-    """Between a node and its ranks."""
-
-    IGNORES_SIGTERM = auto()  # so that it lives to save on request
-    STAGED = auto()  # path: a temporary file, which a kill would leave behind
-    RAISED = auto()  # cause, traceback: of an uncaught exception
-    SETUP = auto()  # the fields of collectives.describe_setup
-    NATIVE_STACK = (
-        auto()
-    )  # records: as in STACKS. It asks a rank to write it to its pipe for stacks
-
-
-class Verdict(Kind):
-    """On a resume. A rank never hears of a wrong one, since it is killed."""
-
-    PENDING = auto()
-    RIGHT = auto()
-    DOUBTFUL = auto()
-
-
-class Stuck(IntEnum):
+class Stuck(enum.IntEnum):
     """As Collectives::Stuck in stalls.h."""
 
     NO = 0
     IN_STEP = 1
     IN_PASS = 2
+
+
+class SaveRecord(TypedDict):
+    """The fields that Python reads of a Save in history.h."""
+
+    save: int  # counts the run's saves
+    stage: int
+    paths: list[str]
+    name: str
+    complete: bool
+    written: bool
+
+
+class Past(TypedDict):
+    """What the run has done before this attempt."""
+
+    saves: list[SaveRecord]  # newest first
+    rejected: list[str]  # checkpoints that did not load
+    may_have_saved: bool
+    run_began_ns: int  # Older files belong to another run.
+    earlier_run: str  # the label under which the files of a replaced run are kept
+    verdict: Verdict
+    # The user has repeated the command, and it is still open whether that continues the run.
+    is_repeated: bool
+    was_completed: bool
+    inputs: dict[str, str]  # the earlier sessions' digests
+    changes: list[str]  # the names of the inputs that differ
+
+
+class StoredSnapshot(TypedDict):
+    path: str
+    stage: int
+
+
+class SnapshotOrder(StoredSnapshot):
+    node_bytes: float  # the most that one node wrote last time, or 0
+    after: str  # the script's own newest checkpoint
+
+
+class Message:
+    kind: ClassVar[str]
+    classes: ClassVar[dict[str, type[Message]]] = {}
+
+    def __init_subclass__(cls, kind: str = "") -> None:
+        cls.kind = kind or re.sub(r"\B([A-Z])", r"_\1", cls.__name__).lower()
+        cls.classes[cls.kind] = cls
+
+
+def decode(fields: dict[str, Any]) -> Message:
+    """Raises TypeError if a field is missing or unknown."""
+    return Message.classes[fields.pop("kind")](**fields)
+
+
+class NodeReport(Message):
+    """To the controller, from a node or from any of its processes."""
+
+
+class Hello(NodeReport):
+    pass
+
+
+@dataclass
+class Ready(NodeReport):
+    ranks: int
+    address: str  # for rank 0's store
+    port: int
+    # These are set if the node has a launcher of its own.
+    node_rank: int | None
+    command: list[str]
+
+
+@dataclass
+class Surveyed(NodeReport):
+    words: list[str]  # of --resume, filled in
+    paths: list[str]  # the checkpoints in these words
+    has_earlier: bool
+    changes: list[str]
+    has_lost_checkpoints: bool
+
+
+class Hooked(NodeReport):
+    pass
+
+
+@dataclass
+class Output(NodeReport):
+    text: str
+    error: bool  # for standard error
+
+
+@dataclass
+class Notice(NodeReport):
+    text: str
+
+
+@dataclass
+class Refused(NodeReport):
+    text: str
+
+
+@dataclass
+class Input(NodeReport):
+    name: str  # "/path", "$VARIABLE" or "setting#stage"
+    digest: str  # empty if it has turned out to be no input
+
+
+@dataclass
+class Compared(NodeReport):
+    changes: list[str]
+    is_other_work: bool
+
+
+class Unprotected(NodeReport):
+    pass
+
+
+@dataclass
+class Chose(NodeReport):
+    paths: list[str]
+    has_earlier: bool
+
+
+class SaveWanted(NodeReport):
+    pass
+
+
+@dataclass
+class Signalled(NodeReport):
+    signal: int
+
+
+@dataclass
+class Stacks(NodeReport):
+    texts: list[str]
+
+
+@dataclass
+class Failed(NodeReport):
+    rank: int
+    cause: str
+    traceback: str
+
+
+@dataclass
+class Exited(NodeReport):
+    clean: bool  # What the process has written is complete.
+    survives: bool
+
+
+class Ended(NodeReport):
+    pass
+
+
+@dataclass
+class Tested(NodeReport):
+    round: int
+    rate: float = 0  # in bytes per second
+    fault: str = ""  # a wrong result, a hardware error or a hang
+    error: str = ""  # any other
+    # With these, the node can lead a test of a pair.
+    address: str = ""
+    port: int = 0
+    backend: str = ""
+    first_rank: int = 0
+    world_size: int = 0
+
+
+class Settled(NodeReport):
+    pass
+
+
+class RankReport(Message):
+    """To the controller. A `step` counts the steps since the start of the rank's process."""
+
+    rank: int  # The node sets it.
+
+
+@dataclass
+class Joined(RankReport):
+    rank: int
+    world_size: int
+    claim: int  # link.Claim
+    is_tentative: bool  # The process has only imported torch.
+    has_own_timeout: bool  # for its collectives
+
+
+class Returned(RankReport):
+    pass
+
+
+class Left(RankReport):
+    pass
+
+
+@dataclass
+class Step(RankReport):
+    """A Fingerprint of history.h, and the step's metrics."""
+
+    inputs: int
+    random: int
+    loss: float | None
+    has_diverged: bool
+    scale: float
+    passes: int
+    step: int = 0
+    seconds: float = 0
+    weights_before: int = 0
+    optimizer_before: int = 0
+    weights: int = 0
+    optimizer: int = 0
+    layout: int = 0
+    rates: int = 0
+    rate: float | None = None
+    by: str = ""  # the optimizer's class
+    torchft_step: int | None = None
+
+
+@dataclass
+class Sample(RankReport):
+    """As in samples.h."""
+
+    unit: int
+    layout: int
+    weights: list[int]
+    optimizer: list[int]
+    parameters: list[int]
+    signs: int
+    step: int = 0
+    is_saved: bool = False
+    is_shared: bool = False
+    is_of_snapshot: bool = False
+
+
+@dataclass
+class Write(RankReport):
+    """As in saves.h."""
+
+    step: int
+    stage: int
+    weights: int
+    optimizer: int
+    content: int
+    paths: list[str]
+    name: str
+    kept: str
+    replaces: str
+    begins: bool
+    waits: bool
+    background: bool
+
+
+@dataclass
+class Written(RankReport):
+    step: int
+    ends: bool = False  # A known writer is done.
+    name: str = ""  # This path holds the weights.
+
+
+@dataclass
+class Moved(RankReport):
+    source: str
+    target: str  # empty if the source is deleted
+
+
+@dataclass
+class Saved(RankReport):
+    step: int
+
+
+class CanSave(RankReport):
+    pass
+
+
+class CannotSave(RankReport):
+    pass
+
+
+@dataclass
+class Held(RankReport):
+    boundary: int
+
+
+@dataclass
+class Collectives(RankReport):
+    """As in stalls.h."""
+
+    total: int = 0
+    issued: dict[str, int] = field(default_factory=dict)
+    stuck: Stuck = Stuck.NO
+    waits_for_gpu: bool = False
+
+
+class Blocked(RankReport):
+    pass
+
+
+@dataclass
+class Stack(RankReport):
+    text: str
+
+
+class StageBegan(RankReport):
+    pass
+
+
+@dataclass
+class StageEnded(RankReport):
+    stage: int
+
+
+@dataclass
+class SnapshotOffered(RankReport):
+    stage: int
+    folder: str
+    next_stall: float  # in seconds, as are the other times
+    obstacle: str
+
+
+@dataclass
+class SnapshotWritten(RankReport):
+    step: int = 0
+    stage: int = 0
+    stall: float = 0
+    next_stall: float = 0
+    seconds: float = 0
+    bytes: int = 0
+    free: int = 0
+    error: str = ""
+
+
+@dataclass
+class SnapshotFailed(RankReport):
+    text: str
+
+
+class SnapshotLoaded(RankReport):
+    pass
+
+
+@dataclass
+class SnapshotRefused(RankReport):
+    text: str
+    is_final: bool  # Later snapshots would be refused too.
+
+
+class SnapshotsRemoved(RankReport):
+    pass
+
+
+class Order(Message):
+    """From the controller to a node, which passes some orders on to its ranks."""
+
+
+@dataclass
+class Prepare(Order):
+    options: dict[str, str]  # those of options.cpp
+    nodes: int
+    session: int
+    instance: int  # names the attempt
+    kept: str  # the folder of kept files
+    restore: list[str]  # labels in that folder
+
+
+@dataclass
+class Survey(Order):
+    command: list[str]
+    past: Past
+
+
+@dataclass
+class Start(Order):
+    command: list[str]
+    resume_words: list[str]
+    resume_paths: list[str]
+    snapshot: StoredSnapshot | None
+    past: Past
+    attempt: int
+    label: str  # of the attempt's kept files
+    logs: str
+    saves_in_place: bool  # A disk was full.
+    node: int  # its node rank
+    first_rank: int
+    world_size: int
+    address: str  # of rank 0's store
+    port: int
+    interface: str
+    # These are for torchft's groups.
+    replica: int
+    lighthouse: str
+    shares_host: bool
+
+
+@dataclass
+class Signal(Order):
+    signal: int
+
+
+@dataclass
+class Terminate(Order):
+    signal: int
+
+
+@dataclass
+class DumpStacks(Order):
+    records: bool = False  # Also save the flight recorders, which is safe only before a kill.
+
+
+@dataclass
+class BeginTests(Order):
+    round: int
+    is_live: bool  # The ranks still train.
+
+
+@dataclass
+class Test(Order):
+    round: int
+    address: str
+    port: int
+    backend: str
+    first_rank: int
+    world_size: int
+
+
+class EndTests(Order):
+    pass
+
+
+@dataclass
+class Settle(Order):
+    restore: list[str]  # labels of kept files
+    discard: list[str]
+    snapshots: list[str]  # folders to remove
+    kills: bool  # all descendants of the ranks
+    is_last: bool  # No rank runs any more.
+
+
+@dataclass
+class GiveVerdict(Order, kind="verdict"):
+    verdict: Verdict
+
+
+@dataclass
+class MayWrite(Order):
+    rank: int
+
+
+class Poll(Order):
+    pass
+
+
+class Hold(Order):
+    pass
+
+
+@dataclass
+class SaveAt(Order):
+    boundary: int
+    saves: bool
+    snapshot: str  # a SnapshotOrder as JSON, or empty
+
+
+class Local(Message):
+    """Between a node and its processes."""
+
+
+class IgnoresSigterm(Local):
+    """The rank lives through a scheduler's SIGTERM, in order to save on request."""
+
+
+class Released(Local):
+    """The job has succeeded, so a process that outlives it goes on without the node."""
+
+
+@dataclass
+class Staged(Local):
+    path: str  # a temporary folder, which a kill would leave behind
+
+
+@dataclass
+class Created(Local):
+    path: str  # It goes away again if the files of this label are put back.
+    label: str
+
+
+@dataclass
+class Accessed(Local):
+    path: str
+    is_changed: bool  # and not only read
+
+
+@dataclass
+class Raised(Local):
+    cause: str
+    traceback: str
+
+
+@dataclass
+class Setup(Local):
+    """What a test of the host needs to communicate as this rank does."""
+
+    python: str
+    environment: dict[str, str]
+    backend: str
+    gpu: int | None
+    has_room: bool  # for a test on its GPU while the rank trains
+
+
+@dataclass
+class Job(Prepare, Start):
+    """All that a node knows of its attempt. Each of its Pythons gets a copy."""
+
+    ranks: int  # that this node launches
+    folder: str  # the working directory
+    attempt_began_ns: int
+    rank: int = 0  # of the launched process from which this Python descends
+    is_launched: bool = False  # This Python is that process's first.
+
+    def take_verdict(self, verdict: Verdict) -> None:
+        if verdict == Verdict.NEW_RUN:
+            self.snapshot = None
+            self.past["saves"] = []
+            self.past["run_began_ns"] = self.attempt_began_ns
+            self.past["earlier_run"] = self.label
+        self.past["is_repeated"] = False
+        self.past["verdict"] = verdict

@@ -15,9 +15,10 @@ import traceback
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Callable
 
-from teson.torchrun import sampling
+from teson.common.dependency import Original
+from teson.torchrun import messages, patches, sampling
 from teson.torchrun.link import Link
-from teson.torchrun.messages import Message, Stuck
+from teson.torchrun.messages import Stuck
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -30,6 +31,9 @@ _SKIPPED_STEPS_MAX = 20
 _STUCK_SECONDS = 2
 _STEADY_UPDATES = 64
 _MODULES_OF_PASSES = {"torch.nn.modules.module", "torch.autograd", "torch.optim.optimizer"}
+_TRAINERS_PASS = ("transformers.trainer", "training_step")  # It has fetched its data before.
+# In these, a thread waits for what another thread or process fetches.
+_MODULES_OF_FETCHES = {"queue", "concurrent.futures._base", "multiprocessing.pool", "fsspec.asyn"}
 
 
 def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
@@ -79,7 +83,7 @@ class Passes:
         self._steady_updates = 0  # in a row, each after one call of that class
         self._progress: object = None  # at the last poll
         self._progress_at = 0.0
-        self._function: object = None  # in which the main thread was then
+        self._functions: object = None  # in which the training threads were then
         link.find_stuck = self._find_stuck
 
     def install(self) -> None:
@@ -93,21 +97,18 @@ class Passes:
             on_backward(tensors)
             return plain_backward(tensors, *args, **keywords)
 
-        torch.autograd.backward = backward
-        if not self._link.job["options"]["replicas"]:
+        patches.STEPS.replace("torch.autograd:backward", backward)
+        if not self._link.job.options["replicas"]:
             self._hook_calls()
-        scaler = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
-        plain_step = scaler.step
+        amp = "torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp"
 
-        @functools.wraps(plain_step)
-        def step(scaling: Any, *args: Any, **keywords: Any) -> Any:
+        @patches.STEPS.wrap(f"{amp}:GradScaler.step")
+        def step(plain_step: Original, scaling: Any, *args: Any, **keywords: Any) -> Any:
             if not is_capturing():
                 self.seen.scale = scaling.get_scale()
             result = plain_step(scaling, *args, **keywords)
             self.reset()  # It may have skipped the update.
             return result
-
-        scaler.step = step
 
     def end(self) -> None:
         """An optimizer has used the gradients, or torchft has discarded them."""
@@ -121,18 +122,18 @@ class Passes:
         self._model_class = self.seen.model_class
         self.reset()
 
-    def fingerprint(self) -> Message:
+    def fingerprint(self) -> messages.Step:
         seen = self.seen
         loss = sum(map(float, seen.losses))
         random = self._random_state()
-        return {
-            "inputs": sampling.digest(seen.inputs, self._link.rank, is_ordered=True),
-            "random": random if seen.inputs and random != seen.random else 0,  # if it is used
-            "loss": loss if seen.losses and math.isfinite(loss) else None,
-            "has_diverged": not math.isfinite(loss),
-            "scale": seen.scale,
-            "passes": seen.backward_passes,
-        }
+        return messages.Step(
+            inputs=sampling.digest(seen.inputs, self._link.rank, is_ordered=True),
+            random=random if seen.inputs and random != seen.random else 0,  # if it is used
+            loss=loss if seen.losses and math.isfinite(loss) else None,
+            has_diverged=not math.isfinite(loss),
+            scale=seen.scale,
+            passes=seen.backward_passes,
+        )
 
     def _find_stuck(self, collectives: int) -> Stuck:
         """On the link's thread. A rank that compiles, or does other long work in Python, moves."""
@@ -144,13 +145,23 @@ class Passes:
             self._progress_at = time.monotonic()
         if time.monotonic() < self._progress_at + _STUCK_SECONDS:
             return Stuck.NO
-        frame = sys._current_frames()[threading.main_thread().ident or 0]
-        if frame.f_code is not self._function:
-            self._function = frame.f_code
+        frames = sys._current_frames()
+        # On an accelerator, autograd runs on threads that Python has not started.
+        for thread in threading.enumerate():
+            if thread is not threading.main_thread() and type(thread) is not threading._DummyThread:
+                frames.pop(thread.ident or 0, None)
+        functions = {each.f_code for each in frames.values()}
+        if functions != self._functions:
+            self._functions = functions
             return Stuck.NO
-        modules = {each.f_globals.get("__name__") for each, _ in traceback.walk_stack(frame)}
+        stack = traceback.walk_stack(frames[threading.main_thread().ident or 0])
+        callers = {(each.f_globals.get("__name__"), each.f_code.co_name) for each, _ in stack}
+        modules = {module for module, _ in callers}
+        if modules & _MODULES_OF_FETCHES:
+            return Stuck.NO
         is_update_due = seen.backward_passes == self._passes_per_update > 0
-        return Stuck.IN_PASS if is_update_due or modules & _MODULES_OF_PASSES else Stuck.IN_STEP
+        is_in_pass = modules & _MODULES_OF_PASSES or _TRAINERS_PASS in callers
+        return Stuck.IN_PASS if is_update_due or is_in_pass else Stuck.IN_STEP
 
     def _expects_further_call(self) -> bool:
         is_only_call = self.seen.calls == self._calls_per_update == 1
@@ -173,7 +184,7 @@ class Passes:
         import torch
 
         module = torch.nn.Module
-        plain_call = module.__call__
+        plain_call = patches.STEPS.original("torch.nn:Module.__call__")
         is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)
         on_forward = observer(self._link, self._on_forward)
 

@@ -1,7 +1,8 @@
 """Chooses which files a rank keeps before its script replaces or deletes them.
 
 They go below the run's folder `kept`, under a label. The controller has the nodes put them back or
-discard them.
+discard them. Unless the job has just failed, the script must not notice: it finds nothing of ours
+in its folders, no node reads an old file, and its disk does not fill up.
 """
 
 from __future__ import annotations
@@ -10,13 +11,21 @@ import contextlib
 import os
 import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from teson.common.file_events import Change, FileEvent
-from teson.common.kept_files import KeptFiles, endangered_by
+from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
+from teson.torchrun import messages
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Verdict
+from teson.torchrun.mounts import mount_of
+
+# A rank that saves no weights may still save its random state, or its position in the data.
+_OTHER_FILES_MAX = 16  # between two steps
+# The free space that must remain, in multiples of what is kept. A save's own files take one.
+_ROOM_FOR_SAVE = 2
+_ROOM_FOR_RUN = 10  # for files that stay for as long as the run goes on
 
 
 def is_binary(file: Path) -> bool:
@@ -41,24 +50,78 @@ def has_aliases(file: Path) -> bool:
     return file.exists() and (file.stat().st_nlink > 1 or is_open(str(file)))
 
 
+def _inherited_from(folder: Path) -> list[object]:
+    """The group, access control list and stripes that a new file gets from its folder."""
+    status = folder.stat()
+    inherited: list[object] = [status.st_gid if status.st_mode & stat.S_ISGID else None]
+    for name in ("system.posix_acl_default", "lustre.lov", "ceph.dir.layout"):
+        with contextlib.suppress(OSError):
+            inherited.append(os.getxattr(folder, name))
+    return inherited
+
+
 class Protection:
+    """Keeps a file under the label of the save that replaces it, until that save is complete.
+
+    After a restart, files also stay under the attempt's label until the resume is found right.
+    """
+
     def __init__(self, link: Link) -> None:
         job = link.job
         # This run will not resume from an earlier one's checkpoint, which may surprise the user.
-        self.keeps_foreign_files = bool(job["options"]["resume"]) and not job["saves"]
-        self.saves_in_place: bool = job["saves_in_place"]
+        self.keeps_foreign_files = bool(job.options["resume"]) and not job.past["saves"]
+        self.can_rename = True
+        self._saves_in_place = job.saves_in_place
         self._link = link
-        self._step = 0  # of the newest save
-        self._written: set[str] = set()  # in that save
+        self._folder = Path(job.kept)
+        self._may_leave_traces = job.options["protect-files"] == "always"
+        self._checkpoints: set[str] = set()  # the paths of earlier saves
+        self._checkpoint_folders: set[str] = set()
+        self._lasting_bytes = 0  # kept for longer than one save
+        # Since the last step:
+        self._step = 0
+        self._written: set[str] = set()
+        self._other_files = 0
+        self._bytes = 0
+        self.note_checkpoint(path for save in job.past["saves"] for path in save["paths"])
 
     def label(self, step: int) -> str:
-        return f"{self._link.job['label']}-{step}"
+        return f"{self._link.job.label}-{step}"
 
-    def before(self, event: FileEvent, step: int, has_exported: bool) -> None:
-        """`step`: of the save that this change belongs to, or 0."""
+    def guards_only_saves(self) -> bool:
+        """Otherwise, older files are kept whenever the script changes them."""
+        return self._link.verdict == Verdict.RIGHT and not self._foreign_label()
+
+    def note_checkpoint(self, paths: Iterable[str]) -> None:
+        for path in paths:
+            self._checkpoints.add(path)
+            self._checkpoint_folders |= {path, os.path.dirname(path)}
+
+    def covers(self, event: FileEvent, step: int, has_exported: bool) -> bool:
+        """Whether this change may concern a checkpoint, and not just one of many cached files."""
         if step and step != self._step:
             self._step = step
             self._written.clear()
+            self._other_files = 0
+            self._bytes = 0
+        if (
+            has_exported
+            or self._is_after_failure()
+            or not self._checkpoints.isdisjoint((event.path, event.source))
+        ):
+            return True
+        if (
+            event.change == Change.REMOVE
+            and os.path.dirname(event.path) in self._checkpoint_folders
+        ):
+            return True
+        self._other_files += 1
+        if self._other_files > _OTHER_FILES_MAX:
+            self._on_unprotected()
+        return self._other_files <= _OTHER_FILES_MAX
+
+    def before(self, event: FileEvent, step: int, has_exported: bool) -> None:
+        """`step`: of the save that this change belongs to, or 0."""
         for file in endangered_by(event):
             with self._tolerating_errors():
                 self._keep(file, step, has_exported, is_truncated=event.change == Change.WRITE)
@@ -67,11 +130,41 @@ class Protection:
 
     def note_created(self, path: str, step: int) -> None:
         """The path goes away again if this save, or an attempt without a verdict, is undone."""
-        is_pending = self._link.verdict == Verdict.PENDING
-        if step or is_pending:
-            label = self._link.job["label"] if is_pending else self.label(step)
-            with self._tolerating_errors():
-                self._kept(label).note_created(path)
+        if self._link.verdict == Verdict.PENDING:
+            self._link.send(messages.Created(path, self._link.job.label))
+        elif step:
+            self._link.send(messages.Created(path, self.label(step)))
+
+    def staging_folder(self, target: Path) -> Path | None:
+        """Where a checkpoint can be written first and then renamed, with the same result."""
+        if self._saves_in_place or not self.can_rename or not os.access(target.parent, os.W_OK):
+            return None
+        if target.exists():
+            is_own = target.stat().st_uid == os.geteuid() and os.access(target, os.W_OK)
+            if not is_own or has_aliases(target):
+                return None
+            if not self._has_room(target, _ROOM_FOR_SAVE * target.stat().st_size):
+                self.make_room(target.parent)
+                return None
+        if self._is_near(target):
+            self._folder.mkdir(exist_ok=True)
+            if _inherited_from(self._folder) == _inherited_from(target.parent):
+                return self._folder
+        return target.parent if self._may_leave_traces else None
+
+    def make_room(self, folder: Path) -> None:
+        """From now on, a save takes no more space than under torchrun."""
+        self._saves_in_place = True
+        self._on_unprotected()
+        labels = [self.label(self._step), self._foreign_label()]
+        if self._link.job.past["was_completed"]:
+            labels.append(self._link.job.label)
+        for label in filter(None, labels):
+            KeptFiles(self._folder / label).discard()
+        self._link.warn(
+            f"the disk of '{mount_of(folder).folder}' has no room for a second checkpoint, so the "
+            "script saves in place. A failure during a save can then destroy it"
+        )
 
     @contextlib.contextmanager
     def _tolerating_errors(self) -> Iterator[None]:
@@ -80,54 +173,96 @@ class Protection:
         except FileNotFoundError:  # Another rank was first, or the save has just been completed.
             pass
         except OSError as error:
+            self._on_unprotected()
             self._link.warn(f"replaced files cannot be kept: {error.strerror or 'no hard links'}")
 
-    def make_room(self, folder: Path) -> None:
-        """From now on, a save takes no more space than under torchrun."""
-        self.saves_in_place = True
-        self._kept(self.label(self._step)).discard()
-        self._link.warn(
-            f"the disk of '{folder}' has no room for a second checkpoint, so the script saves in "
-            "place. A failure during a save can then destroy it"
-        )
+    def _on_unprotected(self) -> None:
+        """A completed run's result cannot be put back any more, so the script must go on."""
+        if self._link.job.past["is_repeated"]:
+            self._link.send(messages.Unprotected())
 
-    def _kept(self, label: str) -> KeptFiles:
-        return KeptFiles(Path(self._link.job["kept"], label))
+    def _is_after_failure(self) -> bool:
+        is_unsure = self._link.verdict in (Verdict.PENDING, Verdict.DOUBTFUL)
+        return is_unsure and not self._link.job.past["was_completed"]
+
+    def _is_near(self, file: Path) -> bool:
+        return mount_of(file.parent) == mount_of(self._folder)
+
+    def _foreign_label(self) -> str:
+        """Under which the files of another run are kept, or empty if they are not."""
+        fallback = "earlier-run" if self.keeps_foreign_files else ""
+        return self._link.job.past["earlier_run"] or fallback
+
+    def _has_room(self, file: Path, size: int) -> bool:
+        """Rank 0 often saves alone. If another rank saves, all of them may."""
+        writers = self._link.world_size if self._link.rank else 1
+        disk = shutil.disk_usage(file.parent)
+        return disk.free >= writers * size or not disk.total
 
     def _keep(self, file: Path, step: int, has_exported: bool, is_truncated: bool) -> None:
         job = self._link.job
         status = file.lstat()
-        if (
-            self.saves_in_place
-            or (is_truncated and not status.st_size)
-            or str(file) in self._written
-        ):
+        if str(file) in self._written or (is_truncated and not status.st_size):
             return
-        if is_truncated and not (step or has_exported or job["was_completed"] or is_binary(file)):
+        is_result = step or has_exported or job.past["was_completed"]
+        if is_truncated and not (is_result or is_binary(file)):
             return  # Logs and settings, which each start writes anew.
-        if is_truncated and has_aliases(file):
-            return
-        is_of_save = step and self._link.verdict != Verdict.PENDING
-        if status.st_mtime_ns < job["run_began_ns"]:
-            if not (self.keeps_foreign_files and (step or has_exported) and is_binary(file)):
-                return
-            labels = ["earlier-run"]
-            self._link.warn(
-                "this run replaces files that it neither wrote nor resumed from. They are kept in "
-                f"'{job['kept']}/earlier-run'"
-            )
+        if self._saves_in_place or (is_truncated and has_aliases(file)):
+            return self._on_unprotected()
+
+        labels = []
+        if status.st_mtime_ns < job.past["run_began_ns"]:
+            # A checkpoint also has text files, but such files alone may be mere logs.
+            may_be_text = job.past["earlier_run"] or self._lasting_bytes
+            is_checkpoint = (step or has_exported) and (may_be_text or is_binary(file))
+            if is_checkpoint and self._foreign_label() and self._may_keep_foreign(file):
+                labels.append(self._foreign_label())
         else:
-            labels = [self.label(step)] if is_of_save else []
-            if status.st_mtime_ns < job["attempt_began_ns"] and self._link.verdict != Verdict.RIGHT:
-                labels.insert(0, job["label"])
+            if status.st_mtime_ns < job.attempt_began_ns and self._link.verdict != Verdict.RIGHT:
+                is_copied = status.st_size <= SMALL_BYTES_MAX
+                if is_copied or self._is_after_failure() or self._can_keep_unseen(file):
+                    labels.append(job.label)
+                else:
+                    self._on_unprotected()
+            if step and self._link.verdict != Verdict.PENDING:
+                if self._can_keep_unseen(file):
+                    labels.append(self.label(step))
+                elif is_truncated and has_exported:
+                    self._warn_of_overwriting(file)
         if not labels:
             return
-        disk = shutil.disk_usage(file.parent)
-        if stat.S_ISREG(status.st_mode) and disk.free < status.st_size < disk.total:
+        self._bytes += status.st_size
+        if not self._has_room(file, _ROOM_FOR_SAVE * self._bytes):
             return self.make_room(file.parent)
         for label in labels:
-            self._kept(label).keep(
+            is_recovery = label == job.label and self._is_after_failure()
+            KeptFiles(self._folder / label).keep(
                 file,
                 is_truncated=is_truncated and label == labels[-1],
-                may_copy=label != self.label(step),  # That would slow down every save.
+                may_link=mount_of(file.parent).is_coherent,
+                may_hide=is_recovery or self._may_leave_traces,
+                may_copy=is_recovery,  # That would slow down every save.
             )
+
+    def _can_keep_unseen(self, file: Path) -> bool:
+        return mount_of(file.parent).is_coherent and (self._is_near(file) or self._may_leave_traces)
+
+    def _may_keep_foreign(self, file: Path) -> bool:
+        """Either way, the user hears that another run's checkpoint is being replaced."""
+        self._lasting_bytes += file.stat().st_size
+        has_room = self._has_room(file, _ROOM_FOR_RUN * self._lasting_bytes)
+        may_keep = has_room and self._can_keep_unseen(file)
+        text = "this run replaces files that it neither wrote nor resumed from"
+        place = self._folder / self._foreign_label()
+        self._link.warn(f"{text}. They are kept in '{place}'" if may_keep else f"{text}, for good")
+        return may_keep
+
+    def _warn_of_overwriting(self, file: Path) -> None:
+        mount = mount_of(file.parent)
+        remedy = "give each checkpoint a new name"
+        if not self._is_near(file):
+            remedy += ", or put --run-dir on that file system"
+        self._link.warn(
+            f"the script overwrites its checkpoint on '{mount.folder}', where the old one cannot "
+            f"be kept. To survive a failure during a save, {remedy}"
+        )

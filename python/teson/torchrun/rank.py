@@ -9,11 +9,12 @@ import sys
 import traceback
 from types import ModuleType, TracebackType
 
+from teson.common.dependency import Original
 from teson.common.imports import AfterImport
-from teson.torchrun import frameworks, hf_trainer, writers
+from teson.torchrun import frameworks, hf_trainer, messages, patches, writers
 from teson.torchrun.channel import NODE_VARIABLE
 from teson.torchrun.link import Claim, Link
-from teson.torchrun.messages import Local
+from teson.torchrun.repetition import FileAccesses
 from teson.torchrun.saves import Saves
 from teson.torchrun.steps import Steps
 
@@ -25,13 +26,15 @@ def attach(site_folder: str) -> None:
         link = Link(os.environ[NODE_VARIABLE])
     except (KeyError, OSError):  # The node is out of reach, so nothing is checked.
         return
-    is_program = link.job["options"]["no-python"] == "1"
-    if not is_program and link.job["ranks"] > 1:  # This is a rank, so its children are not.
+    is_program = link.job.options["no-python"] == "1"
+    if not is_program and link.job.ranks > 1:  # This is a rank, so its children are not.
         others = [each for each in os.environ.pop("PYTHONPATH").split(":") if each != site_folder]
         if others:
             os.environ["PYTHONPATH"] = ":".join(others)
-    if not is_program and link.job["is_launched"]:  # A parent may expect an exception.
-        sys.excepthook = functools.partial(_report, link)
+    if not is_program and link.job.is_launched:  # A parent may expect an exception.
+        patches.PYTHON.replace("sys:excepthook", functools.partial(_report, link))
+    if link.rank == 0:
+        FileAccesses(link)
 
     saves = Saves(link, Steps(link))
     adapters = {"torch": _adapt_torch, "transformers.trainer": hf_trainer.adapt}
@@ -42,29 +45,26 @@ def attach(site_folder: str) -> None:
 
 
 def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
-    if not saves.link.is_forked:
+    if not saves.link.is_detached:
         saves.link.join(Claim.IMPORTS_TORCH)
-    saves.steps.install()
-    writers.watch_torch(saves, torch)
+    saves.link.guarded(saves.steps.install)
+    saves.link.guarded(writers.watch_torch, saves, torch)
     if torch.distributed.is_available():
-        c10d = torch.distributed.distributed_c10d
-        plain = c10d._update_default_pg
 
-        def update_default_group(group: object) -> None:
+        @patches.PROCESS_GROUPS.wrap("torch.distributed.distributed_c10d:_update_default_pg")
+        def update_default_group(plain: Original, group: object) -> None:
             plain(group)
             if group is not None:
                 saves.link.guarded(saves.link.join, Claim.HAS_PROCESS_GROUP)
                 saves.steps.passes.reset()  # A fork has taken its hook out.
-
-        c10d._update_default_pg = update_default_group
 
 
 def _report(
     link: Link, kind: type[BaseException], error: BaseException, frames: TracebackType | None
 ) -> None:
     """The controller shows only the traceback that explains the others."""
-    if link.is_forked:
+    if link.is_detached:
         return sys.__excepthook__(kind, error, frames)
     cause = f"{kind.__name__}: {error}".splitlines()[0][:_CAUSE_CHARACTERS_MAX]
     text = "".join(traceback.format_exception(kind, error, frames))
-    link.send(Local.RAISED, cause=cause, traceback=text)
+    link.send(messages.Raised(cause=cause, traceback=text))

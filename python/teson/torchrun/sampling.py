@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from teson.torchrun.messages import Message
+from teson.torchrun import messages
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,9 +29,17 @@ class Spot(NamedTuple):
     optimizer: list[Tensor]
 
 
+class State(NamedTuple):
+    """The digests of a Spot. 0: there was nothing to sample."""
+
+    weights: int = 0
+    optimizer: int = 0
+
+
 def leaves(value: object, depth: int = 4) -> Iterator[object]:
     if depth > 0 and isinstance(value, Mapping):
-        value = [value[key] for key in sorted(value, key=str)]
+        # Iterating over a TensorDict itself would yield its rows.
+        value = [value[key] for key in sorted(value.keys(), key=str)]
     if depth > 0 and isinstance(value, (list, tuple)):
         for each in value[:_ITEMS_MAX]:
             yield from leaves(each, depth - 1)
@@ -79,6 +87,11 @@ def hash_of(data: bytes, rank: int = 0, size: int = 5) -> int:
     return int.from_bytes(hashed.digest(), "little")
 
 
+def short_digest(value: object) -> str:
+    """Long enough to notice a change, and too short to give a secret away."""
+    return f"{hash_of(ascii(value).encode(), size=3):06x}"
+
+
 def bytes_of(tensor: Tensor) -> bytes:
     """The script's environment may have no NumPy."""
     return ctypes.string_at(tensor.data_ptr(), tensor.numel() * tensor.element_size())
@@ -124,8 +137,10 @@ def _rounded_digests(parts: list[Tensor]) -> list[int]:
     return digests
 
 
-def full_sample(optimizer: Optimizer, parameters: list[Tensor]) -> Message | None:
-    """Covers each of the parameters. The fields are those of Sample in samples.h."""
+def full_sample(
+    optimizer: Optimizer, parameters: list[Tensor], unit: int
+) -> messages.Sample | None:
+    """Covers each of the parameters."""
     shards = list(local_shards(parameters))
     if not shards:
         return None
@@ -136,10 +151,11 @@ def full_sample(optimizer: Optimizer, parameters: list[Tensor]) -> Message | Non
     largest = max(shards, key=lambda each: each.numel())
     signs = (_pick(largest, 2 * _SIGNS)[:_SIGNS].real.float() > 0).tolist()
     layout = [type(optimizer).__name__, *(tuple(each.shape) for each in shards)]
-    return {
-        "layout": hash_of(repr(layout).encode()),
-        "weights": _rounded_digests(sample(shards)),
-        "optimizer": _rounded_digests(sample(each for each in states if each.ndim)),
-        "parameters": [hash_of(bytes_of(each), size=3) for each in weights],
-        "signs": sum(sign << place for place, sign in enumerate(signs)),
-    }
+    return messages.Sample(
+        unit=unit,
+        layout=hash_of(repr(layout).encode()),
+        weights=_rounded_digests(sample(shards)),
+        optimizer=_rounded_digests(sample(each for each in states if each.ndim)),
+        parameters=[hash_of(bytes_of(each), size=3) for each in weights],
+        signs=sum(sign << place for place, sign in enumerate(signs)),
+    )

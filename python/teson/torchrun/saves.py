@@ -21,11 +21,11 @@ from typing import Any, Callable
 
 from teson.common import file_events
 from teson.common.file_events import Change, FileEvent
-from teson.common.kept_files import endangered_by, files_in
-from teson.torchrun import sampling
+from teson.common.kept_files import files_in
+from teson.torchrun import messages, sampling
 from teson.torchrun.checkpoints import unmatched_patterns
 from teson.torchrun.link import Link
-from teson.torchrun.messages import Message, RankReport, Verdict
+from teson.torchrun.messages import Verdict
 from teson.torchrun.protection import Protection, is_binary, is_open
 from teson.torchrun.snapshots.rank import Snapshots
 from teson.torchrun.steps import Steps
@@ -55,7 +55,7 @@ class Save:
     opened: str = ""  # a new file, into which the export may be about to go
     first_file: str = ""  # since the export
     reported: set[str] = field(default_factory=set)
-    state: Message | None = None  # once it has been sampled
+    state: sampling.State | None = None  # once it has been sampled
     listing: dict[str, float] | None = None  # of the likely folders, at the export
     has_weights: bool = False  # Scripts export an optimizer alone to read its learning rate.
     is_in_background: bool = False
@@ -79,6 +79,8 @@ class Saves:
         self._idle_exports = 0
         self._examined_at = 0.0
         self._folders = deque([os.getcwd()], maxlen=_FOLDERS_MAX)  # that the script has made
+        # One rank looks for the files of native writers, until it has seen a checkpoint written.
+        self._searches = link.rank == 0
         self._logs: set[str] = set()  # by _family_of
         self._last_families: set[str] = set()
         steps.on_step = self._on_step
@@ -86,13 +88,14 @@ class Saves:
 
     def observe(self, method: Callable[..., Any], *arguments: Any) -> Any:
         """Any thread may call one of the other methods through this one."""
-        if self.link.is_forked or sys.is_finalizing() or self.snapshots.is_saving():
+        if self.link.is_detached or sys.is_finalizing() or self.snapshots.is_saving():
             return None
         with self._lock, file_events.muted():
             return self.link.guarded(method, *arguments)
 
-    def has_exported(self) -> bool:
-        return bool(self._present.content)
+    def is_idle(self) -> bool:
+        """Whether writes need no attention, as while a new run caches its data."""
+        return not self.steps.count and self.protection.guards_only_saves()
 
     def on_export(self, content: Content) -> Save:
         """The script has taken its weights, or its optimizer's state."""
@@ -110,7 +113,8 @@ class Saves:
         if save.step and is_first and is_worthwhile:
             self._idle_exports += 1
             self._examined_at = time.monotonic()
-            save.listing = self._list_folders()
+            if self._searches:
+                save.listing = self._list_folders()
             self._sample(save)
         if save.paths or self.link.verdict == Verdict.PENDING:
             self._report(save)
@@ -124,13 +128,14 @@ class Saves:
         save = self.on_export(Content.WEIGHTS) if has_weights else self._current()
         if not save.step or not save.content or self.ignores_writes:
             return None
-        if not has_weights and _family_of(path) in self._logs:
+        is_one_of_many = len(save.reported) >= _PATHS_MAX or _family_of(path) in self._logs
+        if is_one_of_many and not has_weights:
             return None
         save.paths.append(path)
         self._report(save, begins=True)
 
         def end(has_succeeded: bool) -> None:
-            self.link.send(RankReport.WRITTEN, step=save.step, ends=True)
+            self.link.send(messages.Written(step=save.step, ends=True))
             if has_succeeded and has_weights:
                 self._confirm(save, path)
             elif has_succeeded:
@@ -159,10 +164,18 @@ class Saves:
             return
         save = self._current()
         is_log = self.ignores_writes or _family_of(event.path) in self._logs
-        if not save.step or is_log:
-            if save.content and event.change == Change.REPLACE and is_new:
+        step = 0 if is_log else save.step
+        if not step and self.protection.guards_only_saves():
+            return
+        has_exported = bool(save.content)
+        matters = has_exported or event.source or not is_new or event.change == Change.MAKE_FOLDER
+        is_covered = matters and self.protection.covers(event, step, has_exported)
+        if not step:
+            if has_exported and is_new and event.change == Change.REPLACE:
                 self.protection.note_created(event.path, step=0)
-            return self.protection.before(event, step=0, has_exported=bool(save.content))
+            if is_covered:
+                self.protection.before(event, step, has_exported)
+            return
         is_first = save.first_file in ("", event.source)
         if save.content and is_first and event.change in (Change.WRITE, Change.REPLACE):
             save.first_file = event.path
@@ -172,15 +185,16 @@ class Saves:
             self._move(save, event.path, "")
         elif event.path not in save.paths:
             save.paths.append(event.path)
-        if save.content or event.change == Change.MAKE_FOLDER or endangered_by(event):
+        if is_covered:
             self._report(save, replaces="" if is_new else event.path)
-            self.protection.before(event, save.step, has_exported=bool(save.content))
+            self.protection.before(event, step, has_exported)
         if not is_new or event.change == Change.REMOVE:
             return
         # Other files that are written at the same time may have nothing to do with the checkpoint.
         folder, name = os.path.split(event.path)
         is_sibling = folder == os.path.dirname(save.first_file) and re.search("[0-9]", name)
-        if event.change == Change.MAKE_FOLDER or event.path == save.first_file or is_sibling:
+        is_folder = event.change == Change.MAKE_FOLDER
+        if is_covered and (is_folder or event.path == save.first_file or is_sibling):
             self.protection.note_created(event.path, save.step)
         else:
             save.opened = event.path
@@ -192,7 +206,7 @@ class Saves:
             if target:
                 save.paths.append(target + path.removeprefix(source))
         if moved or target:
-            self.link.send(RankReport.MOVED, source=source, target=target)
+            self.link.send(messages.Moved(source=source, target=target))
 
     def _sample(self, save: Save) -> None:
         if not save.state and threading.current_thread() is self._trainer and save is self._present:
@@ -209,34 +223,40 @@ class Saves:
         if paths:
             self._sample(save)
             save.reported.update(paths)
+            self.protection.note_checkpoint(paths)
+        state = save.state or sampling.State()
         waits = bool(paths) or begins or self.link.verdict == Verdict.PENDING
         self.link.send(
-            RankReport.WRITE,
-            **(save.state or {"weights": 0, "optimizer": 0}),
-            step=save.step,
-            stage=self.stage,
-            content=save.content,
-            paths=paths,
-            name=save.first_file,
-            kept=self.protection.label(save.step),
-            begins=begins,
-            replaces=replaces,
-            waits=waits,
-            background=save.is_in_background,
+            messages.Write(
+                weights=state.weights,
+                optimizer=state.optimizer,
+                step=save.step,
+                stage=self.stage,
+                content=save.content,
+                paths=paths,
+                name=save.first_file,
+                kept=self.protection.label(save.step),
+                begins=begins,
+                replaces=replaces,
+                waits=waits,
+                background=save.is_in_background,
+            )
         )
         if waits:
             self.link.may_write.acquire()
 
     def _on_step(self) -> None:
-        with self._lock:
+        with self._lock, file_events.muted():
             ended = self._present
             self._present = Save(step=self.steps.count + 1)
             self._trainer = threading.current_thread()
             if self._exported.step and time.monotonic() < self._exported.grew_at + _IDLE_SECONDS:
                 self._find_unseen_writes(self._exported)
                 self._measure(self._exported)
-            if ended.is_checkpoint and ended.content == Content.STATE:
-                for pattern in unmatched_patterns(self.link.job):
+            if ended.is_checkpoint and ended.content == Content.STATE and self.link.rank == 0:
+                for pattern in unmatched_patterns(
+                    self.link.job.options["resume"], self.link.job.folder
+                ):
                     self.link.warn(f"the script has saved, but nothing matches {{{pattern}}} yet")
             # Small files that are written at every step are logs.
             families = set() if ended.is_checkpoint else set(map(_family_of, ended.paths))
@@ -271,8 +291,12 @@ class Saves:
         """What may still be growing must have kept its size since the last step."""
         if save.is_checkpoint or not save.paths or not save.has_weights:
             return
+        # A folder holds the files of all ranks, so only one rank adds those up.
+        paths = [each for each in save.paths if self.link.rank == 0 or not os.path.isdir(each)]
+        if not paths:
+            return
         try:
-            sizes = {path: _binary_bytes(path) for path in save.paths}
+            sizes = {path: _binary_bytes(path) for path in paths}
         except FileNotFoundError:  # Its writer is renaming files.
             return
         weights = sum(each.numel() for each in sampling.local_shards(self.steps.parameters()))
@@ -287,8 +311,9 @@ class Saves:
 
     def _confirm(self, save: Save, name: str) -> None:
         save.is_checkpoint = True
+        self._searches &= save.is_in_background or save.content != Content.STATE
         self._idle_exports = 0
-        self.link.send(RankReport.WRITTEN, step=save.step, name=name)
+        self.link.send(messages.Written(step=save.step, name=name))
 
 
 def _family_of(path: str) -> str:

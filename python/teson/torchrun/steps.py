@@ -6,23 +6,22 @@ updates of the *leading* unit are the steps, and another takes the lead once it 
 often. Nothing is left on the script's objects, which may be pickled or copied.
 """
 
-# mypy: disable-error-code="method-assign"
 from __future__ import annotations
 
-import functools
 import itertools
 import math
 import struct
 import time
 import traceback
 import weakref
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Callable
 
-from teson.torchrun import sampling
+from teson.common.dependency import Original
+from teson.torchrun import messages, patches, sampling
 from teson.torchrun.collectives import issued_collectives
 from teson.torchrun.link import Claim, Link
-from teson.torchrun.messages import Message, NodeReport, RankReport, Verdict
+from teson.torchrun.messages import Verdict
 from teson.torchrun.passes import Passes, observer
 
 if TYPE_CHECKING:
@@ -54,8 +53,8 @@ class Unit:
 class Update:
     unit: Unit
     before: sampling.Spot | None = None  # It is digested later, to wait for a GPU only once.
-    sample: Message | None = None  # a full one, also from before the update
-    fingerprint: Message | None = None
+    sample: messages.Sample | None = None  # a full one, also from before the update
+    fingerprint: messages.Step | None = None
     collectives: int = 0  # issued until its end
 
 
@@ -78,26 +77,27 @@ class HandWritten:
 
 
 class Steps:
+    """Hooks all optimizers of this process, and sends a report after each step."""
+
     def __init__(self, link: Link) -> None:
         self.count = 0  # in this process
         self.has_manager = False  # of torchft, which torchtitan imports also if it is off
         self.on_step: Callable[[], None] = lambda: None  # just before one is reported
         self._link = link
         self.passes = Passes(link, self._on_model)
-        # Each optimizer's, by the id of their first parameter.
+        # The units of each optimizer, by the id of the unit's first parameter.
         self._units = weakref.WeakKeyDictionary[Any, dict[int, Unit]]()
         self._lead: Unit | None = None
         self._update: Update | None = None  # under way
         self._others: dict[Unit, Update] = {}  # the first of each since the last step
         self._round = Round(step=0)
-        self._last_state: Message = {}
+        self._last_state: sampling.State | None = None
         self._last_time: float | None = None
         self._has_optimizer = False
         self._hand_written: Any = None
         self._aborts = 0  # of torchft, since its last commit
 
     def install(self) -> None:
-        import torch
         from torch.optim.optimizer import (
             register_optimizer_step_post_hook,
             register_optimizer_step_pre_hook,
@@ -106,30 +106,25 @@ class Steps:
         self.passes.install()
         before = observer(self._link, self._before_update)
         after = observer(self._link, self._after_update)
-        plain_init = torch.optim.Optimizer.__init__
 
-        @functools.wraps(plain_init)
-        def init(*args: Any, **keywords: Any) -> None:
+        @patches.STEPS.wrap("torch.optim:Optimizer.__init__")
+        def init(plain_init: Original, *args: Any, **keywords: Any) -> None:
             self._has_optimizer = True
             self._hand_written = None
             plain_init(*args, **keywords)
 
-        plain_load = torch.nn.Module.load_state_dict
-
-        @functools.wraps(plain_load)
-        def load_state_dict(*args: Any, **keywords: Any) -> Any:
+        @patches.STEPS.wrap("torch.nn:Module.load_state_dict")
+        def load_state_dict(plain_load: Original, *args: Any, **keywords: Any) -> Any:
             if self._hand_written:  # What this changes is no update.
                 self._link.guarded(self.notice_hand_written_update)
                 self._update = None
             return plain_load(*args, **keywords)
 
-        torch.optim.Optimizer.__init__ = init
-        torch.nn.Module.load_state_dict = load_state_dict
         register_optimizer_step_pre_hook(lambda optimizer, *_: before(optimizer))
         register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
         _watch_cuda_graphs(self._link, self.passes, before, after)
 
-    def state(self) -> Message:
+    def state(self) -> sampling.State:
         """The digests of the leading unit's spot sample."""
         optimizer = self._lead.optimizer() if self._lead else None
         return self._digests(None if optimizer is None else sampling.spot_sample(optimizer))
@@ -139,6 +134,8 @@ class Steps:
         return [each for optimizer in self._units for each in _by_id(optimizer).values()]
 
     def has_optimizer_state(self) -> bool:
+        if self._last_state and self._last_state.optimizer:  # The optimizer may be gone by now.
+            return True
         states = (state for each in self._units for state in each.state.values())
         return any(value is not None for state in states for value in sampling.leaves(state))
 
@@ -148,10 +145,9 @@ class Steps:
             known = _by_id(optimizer)
             for unit in (each for each in units.values() if not each.is_wrapper):
                 parameters = [known[each] for each in unit.parameter_ids if each in known]
-                sample = self._full_sample(unit, optimizer, parameters)
-                self._send_sample(
-                    sample, step=self.count, is_saved=True, is_of_snapshot=is_of_snapshot
-                )
+                if sample := self._full_sample(unit, optimizer, parameters):
+                    sample.is_of_snapshot = is_of_snapshot
+                    self._link.send(replace(sample, step=self.count, is_saved=True))
         if not is_of_snapshot:
             self._round = Round(self.count)
 
@@ -174,8 +170,7 @@ class Steps:
     def on_torchft_commit(self, step: int) -> None:
         self._aborts = 0
         self._link.join(Claim.TRAINS)
-        own = {"torchft_step": step, "rate": None, "by": "torchft"}
-        self._report(self.passes.fingerprint() | own)
+        self._report(replace(self.passes.fingerprint(), torchft_step=step, by="torchft"))
         self.passes.end()
         if self.count == 1:  # so that it does not run ahead of the group that it joins
             self._link.wait_for_verdict(_VERDICT_SECONDS)
@@ -192,11 +187,11 @@ class Steps:
         return True
 
     def _before_update(self, optimizer: Optimizer) -> None:
-        if not self._link.job["options"]["replicas"]:
+        if not self._link.job.options["replicas"]:
             self._update = self._begin_update(optimizer)
         elif self._unit_of(optimizer, sampling.parameters_of(optimizer)) and not self.has_manager:
             text = "--replicas needs a script that uses torchft; its groups would each train alone"
-            self._link.send(NodeReport.REFUSED, text=text)
+            self._link.send(messages.Refused(text=text))
             self._link.wait_for_verdict(_VERDICT_SECONDS)
 
     def _begin_update(self, optimizer: Optimizer) -> Update | None:
@@ -261,7 +256,7 @@ class Steps:
         if update.before or unit is self._lead:
             before = self._digests(update.before) if update.before else self._last_state
             unit.steady_steps = unit.steady_steps + 1 if before == self._last_state else 0
-            update.fingerprint = self._fingerprint(unit, optimizer, before)
+            update.fingerprint = self._fingerprint(unit, optimizer, before or sampling.State())
         if unit is not self._lead:
             self._on_other_update(update)
         if unit is self._lead and update.fingerprint:
@@ -292,45 +287,41 @@ class Steps:
         self._round.sampled.add(update.unit)
         is_shared = not self._round.updated_ids.isdisjoint(update.unit.parameter_ids)
         self._round.updated_ids.update(update.unit.parameter_ids)
-        self._send_sample(update.sample, step=self._round.step, is_shared=is_shared)
+        if update.sample:
+            self._link.send(replace(update.sample, step=self._round.step, is_shared=is_shared))
 
     def _full_sample(
         self, unit: Unit, optimizer: Optimizer, parameters: list[Tensor]
-    ) -> Message | None:
+    ) -> messages.Sample | None:
         if self._link.rank % math.ceil(self._link.world_size / _SAMPLED_RANKS_MAX):
             return None
-        sample = self._link.guarded(sampling.full_sample, optimizer, parameters)
-        return {**sample, "unit": unit.number} if sample else None
+        return self._link.guarded(sampling.full_sample, optimizer, parameters, unit.number)
 
-    def _send_sample(self, sample: Message | None, **fields: Any) -> None:
-        if sample:
-            self._link.send(RankReport.SAMPLE, **sample, **fields)
+    def _digests(self, spot: sampling.Spot | None) -> sampling.State:
+        return sampling.State(*(sampling.digest(parts, self._link.rank) for parts in spot or ()))
 
-    def _digests(self, spot: sampling.Spot | None) -> Message:
-        samples = (spot or sampling.Spot([], []))._asdict()
-        return {name: sampling.digest(parts, self._link.rank) for name, parts in samples.items()}
-
-    def _fingerprint(self, unit: Unit, optimizer: Optimizer, before: Message) -> Message:
+    def _fingerprint(
+        self, unit: Unit, optimizer: Optimizer, before: sampling.State
+    ) -> messages.Step:
         rates = _rates_of(optimizer)
-        return {
-            **self.passes.fingerprint(),
-            **self._digests(sampling.spot_sample(optimizer)),
-            "weights_before": before["weights"],
-            "optimizer_before": before["optimizer"],
-            "layout": unit.layout,
-            "rates": sampling.hash_of(struct.pack(f"{len(rates)}f", *rates), self._link.rank),
-            "rate": rates[0] if math.isfinite(rates[0]) else None,
-            "by": "" if optimizer is self._hand_written else type(optimizer).__name__,
-        }
+        step = self.passes.fingerprint()
+        step.weights_before, step.optimizer_before = before
+        step.weights, step.optimizer = self._digests(sampling.spot_sample(optimizer))
+        step.layout = unit.layout
+        step.rates = sampling.hash_of(struct.pack(f"{len(rates)}f", *rates), self._link.rank)
+        step.rate = rates[0] if math.isfinite(rates[0]) else None
+        step.by = "" if optimizer is self._hand_written else type(optimizer).__name__
+        return step
 
-    def _report(self, fingerprint: Message) -> None:
+    def _report(self, fingerprint: messages.Step) -> None:
         self._link.guarded(self.on_step)
         self.count += 1
         now = time.monotonic()
-        seconds = now - (self._last_time or self.passes.seen.began or now)
+        fingerprint.step = self.count
+        fingerprint.seconds = now - (self._last_time or self.passes.seen.began or now)
         self._last_time = now
-        self._last_state = {name: fingerprint.get(name) for name in sampling.Spot._fields}
-        self._link.send(RankReport.STEP, step=self.count, seconds=seconds, **fingerprint)
+        self._last_state = sampling.State(fingerprint.weights, fingerprint.optimizer)
+        self._link.send(fingerprint)
         self._link.send_setup()
 
 
@@ -348,17 +339,13 @@ def _watch_cuda_graphs(
     link: Link, passes: Passes, before: Callable[..., None], after: Callable[..., None]
 ) -> None:
     """A replay runs the updates that its graph has captured, but none of their hooks."""
-    import torch
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    graph_type: Any = torch.cuda.CUDAGraph
-    plain_begin = graph_type.capture_begin
-    plain_end = graph_type.capture_end
-    plain_replay = graph_type.replay
     optimizers = weakref.WeakKeyDictionary[Any, Any]()  # the first that each graph has captured
     hooks = []
 
-    def capture_begin(graph: Any, *args: Any, **keywords: Any) -> None:
+    @patches.STEPS.wrap("torch.cuda:CUDAGraph.capture_begin")
+    def capture_begin(plain_begin: Original, graph: Any, *args: Any, **keywords: Any) -> None:
         link.gpu_queue.has_graphs = True
         plain_begin(graph, *args, **keywords)
         optimizers.pop(graph, None)
@@ -366,19 +353,17 @@ def _watch_cuda_graphs(
             register_optimizer_step_post_hook(lambda each, *_: optimizers.setdefault(graph, each))
         )
 
-    def capture_end(graph: Any) -> None:
+    @patches.STEPS.wrap("torch.cuda:CUDAGraph.capture_end")
+    def capture_end(plain_end: Original, graph: Any) -> None:
         if hooks:
             hooks.pop().remove()
         plain_end(graph)
 
-    def replay(graph: Any) -> None:
+    @patches.STEPS.wrap("torch.cuda:CUDAGraph.replay")
+    def replay(plain_replay: Original, graph: Any) -> None:
         if graph in optimizers:
             before(optimizers[graph])
         passes.seen.replayed_at = time.monotonic()
         plain_replay(graph)
         if graph in optimizers:
             after(optimizers[graph])
-
-    graph_type.capture_begin = capture_begin
-    graph_type.capture_end = capture_end
-    graph_type.replay = replay

@@ -1,5 +1,5 @@
 """Hooks that add precision to saves.py: when the state is exported, when a write ends, and what
-native code writes. They also make torch.save and safetensors atomic."""
+native code writes. They also make torch.save and safetensors atomic for checkpoints."""
 
 from __future__ import annotations
 
@@ -13,32 +13,36 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Callable
 
+from teson.common.dependency import Original
 from teson.common.file_events import Change, FileEvent, announce, muted
-from teson.torchrun import sampling
-from teson.torchrun.messages import Local
+from teson.torchrun import messages, patches, sampling
 from teson.torchrun.passes import observer
-from teson.torchrun.protection import has_aliases
 from teson.torchrun.saves import Content, Saves
 
-_can_rename: dict[int, bool] = {}  # by file system
 
+def begin(saves: Saves, path: object, has_weights: bool = True) -> Callable[[bool], None] | None:
+    """Returns once the controller has recorded the write, or None if it is no checkpoint's.
 
-def begin(saves: Saves, path: object, has_weights: bool = True) -> Callable[[bool], None]:
-    """Returns once the controller has recorded the write. Tell the result if it has succeeded."""
+    Tell the result whether the write has succeeded.
+    """
     end = None
     if isinstance(path, (str, os.PathLike)):
         name = str(path) if "://" in str(path) else os.path.realpath(path)
         end = saves.observe(saves.begin_write, name, has_weights)
     elif has_weights:
         saves.observe(saves.on_export, Content.WEIGHTS)
-    return functools.partial(saves.observe, end) if end else lambda _: None
+    return functools.partial(saves.observe, end) if end else None
 
 
 @contextlib.contextmanager
-def writing(saves: Saves, path: object, has_weights: bool = True) -> Iterator[None]:
+def writing(saves: Saves, path: object, has_weights: bool = True) -> Iterator[bool]:
+    """Yields whether the write belongs to a checkpoint."""
     end = begin(saves, path, has_weights)
+    if end is None:
+        yield False
+        return
     try:
-        yield
+        yield True
     except Exception:  # The script may catch it, and train on.
         end(False)
         raise
@@ -60,21 +64,6 @@ def _has_weights(saves: Saves, value: object) -> bool:
     return bool(trained) and len(found & trained) >= min(2, len(trained))
 
 
-def _is_renaming_possible(folder: Path) -> bool:
-    """Some mounts of object stores cannot rename, and a checkpoint must not be uploaded twice."""
-    device = folder.stat().st_dev
-    if device not in _can_rename:
-        trial = folder / f".{os.urandom(8).hex()}"
-        _can_rename[device] = False
-        with contextlib.suppress(OSError):
-            trial.touch()
-            trial = trial.replace(f"{trial}.renamed")
-            _can_rename[device] = True
-        with contextlib.suppress(OSError):
-            trial.unlink()
-    return _can_rename[device]
-
-
 def _is_disk_full(staged: Path) -> bool:
     """Writers do not tell a full disk or quota from other errors."""
     try:
@@ -87,71 +76,72 @@ def _is_disk_full(staged: Path) -> bool:
     return False
 
 
-def _write_atomically(saves: Saves, target: Path, write: Callable[[Path], None]) -> bool:
-    """A kill leaves the old file or the new one. It is staged under its own name, which torch.save
-    stores in it. Returns False if there is no room for both."""
-    link = saves.link
-    folder = target.with_name(f".{link.job['label']}-{link.rank}-{threading.get_native_id()}")
-    staged = folder / target.name
-    link.send(Local.STAGED, path=str(folder))
+def _write_atomically(
+    saves: Saves, staged: Path, target: Path, write: Callable[[Any], None]
+) -> bool:
+    """A kill leaves the old file or the new one. Returns False if there is no room for both."""
     try:
-        folder.mkdir()
-        write(staged)
-        with contextlib.suppress(OSError):
-            staged.chmod(target.stat().st_mode)
+        staged.parent.mkdir(parents=True)
+        write(str(staged))
         with contextlib.suppress(OSError), staged.open("rb") as file:
+            old = target.stat()  # A new file needs none of this.
             os.fsync(file.fileno())
-        staged.replace(target)
+            staged.chmod(old.st_mode)
+            os.chown(staged, -1, old.st_gid)
+        try:
+            staged.replace(target)
+        except OSError:  # The folders have different quotas, or the mount cannot rename.
+            saves.protection.can_rename = False
+            target.unlink(missing_ok=True)
+            shutil.copy(staged, target)
         return True
     except Exception as error:
         if "No space left" in str(error) or _is_disk_full(staged):
             return False
         raise
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(staged.parent, ignore_errors=True)
 
 
-def _write(saves: Saves, target: Path, write: Callable[[Path], None]) -> None:
-    if saves.snapshots.is_saving():
-        return write(target)
-    protection = saves.protection
-    if has_aliases(target):
-        announce(FileEvent(Change.WRITE, str(target)))
-        return write(target)
-    announce(FileEvent(Change.REPLACE, str(target)))
-    with muted():
-        is_atomic = os.access(target.parent, os.W_OK) and _is_renaming_possible(target.parent)
-        if is_atomic and not protection.saves_in_place:
-            if _write_atomically(saves, target, write):
-                return
-            saves.snapshots.make_room()
-            protection.make_room(target.parent)
-        if is_atomic:
-            with contextlib.suppress(OSError):
-                if target.stat().st_nlink > 1:  # A kept version must not be truncated.
-                    target.unlink()
-        write(target)
+def _write(saves: Saves, value: object, path: Any, write: Callable[[Any], None]) -> None:
+    """`write` has native code store `value` under the path that it gets."""
+    has_weights = bool(saves.observe(_has_weights, saves, value))
+    with writing(saves, path, has_weights) as is_checkpoint:
+        target = Path(os.path.realpath(path))
+        if target.exists() and not target.is_file():
+            return write(path)
+        folder = is_checkpoint and saves.observe(saves.protection.staging_folder, target)
+        is_new = not target.exists()
+        announce(FileEvent(Change.REPLACE if folder or is_new else Change.WRITE, str(target)))
+        with muted():
+            if folder:
+                link = saves.link
+                folder /= f".staged-{link.job.label}-{link.rank}-{threading.get_native_id()}"
+                link.send(messages.Staged(str(folder)))
+                # torch.save stores the file's name in the file.
+                if _write_atomically(saves, folder / Path(path).name, target, write):
+                    return
+                saves.snapshots.make_room()
+                saves.protection.make_room(target.parent)
+                if target.exists() and target.stat().st_nlink > 1:
+                    target.unlink()  # A kept version must not be truncated.
+            write(path)
 
 
 def watch_torch(saves: Saves, torch: Any) -> None:
-    plain = torch.save
-
-    @functools.wraps(plain)
-    def save(obj: Any, f: Any, *args: Any, **keywords: Any) -> None:
-        has_weights = bool(saves.observe(_has_weights, saves, obj))
-        is_path = isinstance(f, (str, os.PathLike))
-        target = Path(os.path.realpath(f)) if is_path else None
-        with writing(saves, f if is_path else getattr(f, "name", None), has_weights):
-            if target is None or (target.exists() and not target.is_file()):
-                plain(obj, f, *args, **keywords)
-            elif has_weights or saves.has_exported() or isinstance(obj, Mapping):
-                _write(saves, target, lambda path: plain(obj, path, *args, **keywords))
-            else:
-                announce(FileEvent(Change.WRITE, str(target)))
+    @patches.SAVES.wrap("torch.serialization:save")
+    def save(plain: Original, obj: Any, f: Any, *args: Any, **keywords: Any) -> None:
+        if saves.is_idle():
+            plain(obj, f, *args, **keywords)
+        elif isinstance(f, (str, os.PathLike)):
+            _write(saves, obj, f, lambda path: plain(obj, path, *args, **keywords))
+        else:
+            has_weights = bool(saves.observe(_has_weights, saves, obj))
+            with writing(saves, getattr(f, "name", None), has_weights):
                 plain(obj, f, *args, **keywords)
 
-    def watch_exports(owner: Any, content: Content) -> None:
-        plain_state_dict = owner.state_dict
+    def watch_exports(method: str, content: Content) -> None:
+        plain_state_dict = patches.SAVES.original(method)
         on_export = observer(saves.link, lambda: saves.observe(saves.on_export, content))
 
         @functools.wraps(plain_state_dict)
@@ -160,62 +150,57 @@ def watch_torch(saves: Saves, torch: Any) -> None:
                 on_export()
             return plain_state_dict(*args, **keywords)
 
-        owner.state_dict = state_dict
+        patches.SAVES.replace(method, state_dict)
 
     is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", lambda: False)
-    torch.save = torch.serialization.save = save
-    watch_exports(torch.nn.Module, Content.WEIGHTS)
-    watch_exports(torch.optim.Optimizer, Content.STATE)
+    patches.SAVES.replace("torch:save", torch.serialization.save)
+    watch_exports("torch.nn:Module.state_dict", Content.WEIGHTS)
+    watch_exports("torch.optim:Optimizer.state_dict", Content.STATE)
 
 
-def _watch_safetensors(saves: Saves, module: Any) -> None:
-    plain = module.save_file
-
-    @functools.wraps(plain)
-    def save_file(tensors: Any, filename: Any, *args: Any, **keywords: Any) -> None:
-        target = Path(os.path.realpath(filename))
-        with writing(saves, filename, bool(saves.observe(_has_weights, saves, tensors))):
-            if os.path.islink(filename):  # Its releases differ in whether they follow one.
+def _watch_safetensors(saves: Saves, _: object) -> None:
+    @patches.SAFETENSORS.wrap("safetensors.torch:save_file")
+    def save_file(
+        plain: Original, tensors: Any, filename: Any, *args: Any, **keywords: Any
+    ) -> None:
+        if saves.is_idle():
+            plain(tensors, filename, *args, **keywords)
+        elif os.path.islink(filename):  # Its releases differ in whether they follow one.
+            with writing(saves, filename, bool(saves.observe(_has_weights, saves, tensors))):
                 plain(tensors, filename, *args, **keywords)
-            else:
-                _write(saves, target, lambda path: plain(tensors, str(path), *args, **keywords))
-
-    module.save_file = save_file
+        else:
+            _write(saves, tensors, filename, lambda path: plain(tensors, path, *args, **keywords))
 
 
 def _watch_distributed(saves: Saves, module: Any) -> None:
     under_way: set[str] = set()  # async_save calls save on another thread.
 
-    def watched(plain: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(plain)
-        def save(*args: Any, **keywords: Any) -> Any:
-            writer = args[1] if len(args) > 1 else keywords.get("storage_writer")
-            path = str(keywords.get("checkpoint_id") or getattr(writer, "path", ""))
-            if not path or (
-                path in under_way and threading.current_thread() is not threading.main_thread()
-            ):
-                return plain(*args, **keywords)
-            end = begin(saves, path)
-            under_way.add(path)
+    def save(plain: Original, *args: Any, **keywords: Any) -> Any:
+        writer = args[1] if len(args) > 1 else keywords.get("storage_writer")
+        path = str(keywords.get("checkpoint_id") or getattr(writer, "path", ""))
+        if not path or (
+            path in under_way and threading.current_thread() is not threading.main_thread()
+        ):
+            return plain(*args, **keywords)
+        end = begin(saves, path)
+        under_way.add(path)
 
-            def finish(future: Any) -> None:
-                under_way.discard(path)
-                if future is None or future.exception() is None:
-                    end(True)
+        def finish(future: Any) -> None:
+            under_way.discard(path)
+            if end and (future is None or future.exception() is None):
+                end(True)
 
-            result = plain(*args, **keywords)
-            future = getattr(result, "upload_completion", result)
-            if hasattr(future, "exception"):
-                future.add_done_callback(finish)
-            else:
-                finish(None)
-            return result
-
-        return save
+        result = plain(*args, **keywords)
+        future: Any = getattr(result, "upload_completion", result)
+        if hasattr(future, "exception"):
+            future.add_done_callback(finish)
+        else:
+            finish(None)
+        return result
 
     for name in ("save", "async_save", "save_state_dict"):
         if hasattr(module, name):
-            setattr(module, name, watched(getattr(module, name)))
+            patches.SAVES.wrap(f"{module.__name__}:{name}")(save)
 
 
 ADAPTERS = {

@@ -101,6 +101,14 @@ void RunJournal::started(const std::string& how, const std::string& successor) {
   write(event);
 }
 
+Result<void> RunJournal::switch_run(const std::filesystem::path& aside,
+                                    const std::filesystem::path& back) {
+  TESON_TRY_VOID(records_.exchange(aside, back));
+  summary_.reread();
+  write({.kind = EventKind::started, .cause = back.empty() ? "new" : "resumed"}, summary_.began());
+  return {};
+}
+
 void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
   if (!execution_class_) execution_class_ = device;
   if (parameters == 0 || std::exchange(model_told_, true)) return;
@@ -248,6 +256,9 @@ void RunJournal::committed(const job::StepReport& report) {
            .cause = std::exchange(*execution_class_, {})});
   records_.write(step, report.ledger, goes_back);
   summary_.committed(step, at, goes_back);
+  // While the storage stalls, reading would hold up the controller.
+  constexpr std::int64_t steps_per_update = 256;
+  if (step.step % steps_per_update == 0 && storage().wait()) summary_.catch_up();
   if (job::is_script(config_)) summary_.planned(report.steps_planned);
   if (monitor_ != nullptr) monitor_->alerts().add(step);
   console_.show(step);

@@ -48,6 +48,10 @@ class RunJournal {
   /// "new", "resumed" (from a checkpoint) or "repeated" (from nothing, in the folder of before).
   /// `successor`: this host, if it takes over from a lost controller.
   void started(const std::string& how, const std::string& successor = "");
+  /// Before the session's first step: it turns out to belong to another run. The folder's records
+  /// move to `aside`, and those in `back`, if any, take their place.
+  Result<void> switch_run(const std::filesystem::path& aside,
+                          const std::filesystem::path& back = {});
   /// The session's workers are about to load the checkpoint of this step.
   void begins_after(std::int64_t step) { failures_.committed(step, /*epoch=*/0, now()); }
   /// The workers have built a model of so many parameters; people hear it once.

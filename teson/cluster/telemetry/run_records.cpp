@@ -5,8 +5,35 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/job/run_folder.h"
 
 namespace teson::cluster {
+namespace {
+
+Result<void> move_records(const job::RunPaths& from, const std::filesystem::path& to) {
+  TESON_TRY_VOID(make_folders(to));
+  std::error_code code;
+  for (const std::filesystem::path& file : std::filesystem::directory_iterator(from.dir, code)) {
+    const bool is_record = file.extension() == ".jsonl" || file == from.summary() ||
+                           file == from.report() || file.filename().string().starts_with("events.");
+    if (is_record) std::filesystem::rename(file, to / file.filename(), code);
+    if (code) return fail_errno(fmt::format("move '{}'", file.string()), code.value());
+  }
+  return {};
+}
+
+}  // namespace
+
+Result<void> RunRecords::exchange(const std::filesystem::path& aside,
+                                  const std::filesystem::path& back) {
+  const job::RunPaths paths{files_.folder};
+  TESON_TRY_VOID(move_records(paths, aside));
+  TESON_TRY_VOID(move_records({back}, paths.dir));
+  TESON_TRY(files_.metrics, RecordFile::open(storage(), paths.metrics()));
+  TESON_TRY(files_.events, RecordFile::open(storage(), paths.events()));
+  TESON_TRY(files_.ledger, RecordFile::open(storage(), paths.ledger()));
+  return {};
+}
 
 void RunRecords::write(const job::EventRecord& event) {
   note_outcome(files_.events.write_line(job::to_json(event)));

@@ -35,6 +35,8 @@ class RunRecords {
   StorageThread& storage() const { return *files_.storage; }
   /// Only this and `finish` wait for a stalled storage.
   void sync_steps();
+  /// As RunJournal::switch_run.
+  Result<void> exchange(const std::filesystem::path& aside, const std::filesystem::path& back);
   /// Syncs the events, and tells how many lines were never written.
   Result<void> finish();
 

@@ -18,6 +18,11 @@ RunSummary::RunSummary(const job::Config& config, job::RecordTotals totals)
   if (job::is_script(config)) planned(0);
 }
 
+void RunSummary::reread() {
+  (void)totals_.update();
+  committed_before_ = totals_.furthest_step();
+}
+
 void RunSummary::planned(std::int64_t steps) {
   const std::int64_t limit = config_.train.steps;
   summary_.steps_planned = steps > 0                     ? std::min(steps, limit)
@@ -47,9 +52,6 @@ void RunSummary::committed(const job::StepRecord& step, Instant at, bool goes_ba
   }
   first_commit_ = first_commit_.value_or(at);
   last_commit_ = at;
-  // Neither the end of this session nor the start of the next is left with much to read.
-  constexpr std::int64_t steps_per_update = 256;
-  if (step.step % steps_per_update == 0) (void)totals_.update();
   summary_.steps = step.step;
   summary_.tokens = step.tokens;
   if (seconds_trained() > 0)

@@ -25,6 +25,11 @@ class RunSummary {
   /// `totals` are up to date with the earlier sessions.
   RunSummary(const job::Config& config, job::RecordTotals totals);
 
+  /// Reads the newest records, so that neither the end of this session nor the start of the next is
+  /// left with much to read.
+  void catch_up() { (void)totals_.update(); }
+  /// The earlier sessions' records have been replaced.
+  void reread();
   /// A step that extends the history; or, if it `goes_back`, the first one of a new history.
   void committed(const job::StepRecord& step, Instant at, bool goes_back);
   /// How many steps a script expects to take; 0: it does not know.
@@ -40,6 +45,7 @@ class RunSummary {
   /// Until the end, only steps, tokens, throughput and replicas are up to date.
   const job::Summary& figures() const { return summary_; }
   std::int64_t committed_before() const { return committed_before_; }
+  Instant began() const { return began_; }
   bool has_steps() const { return first_commit_.has_value(); }
   /// From the session's first commit to its newest.
   double seconds_trained() const { return to_seconds(last_commit_ - *first_commit_); }
@@ -56,7 +62,7 @@ class RunSummary {
 
   const job::Config& config_;
   job::RecordTotals totals_;
-  const std::int64_t committed_before_;
+  std::int64_t committed_before_;
   job::Summary summary_;
   Instant began_ = now();
   std::optional<Instant> first_commit_;

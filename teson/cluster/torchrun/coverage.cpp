@@ -11,7 +11,7 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-constexpr Duration first_import_max = std::chrono::minutes(1);
+constexpr Duration first_python_max = std::chrono::minutes(1);
 constexpr Duration quiet_check_max = std::chrono::minutes(1);
 constexpr Duration first_step_max = std::chrono::minutes(5);
 constexpr std::chrono::minutes first_save_max(30);
@@ -23,9 +23,9 @@ std::string what_a_restart_runs(const job::Config& config) {
 
 }  // namespace
 
-void Coverage::look(const Progress& progress, Duration elapsed, bool has_ranks) {
-  if (job_.history.steps.empty() && elapsed > (has_ranks ? first_step_max : first_import_max))
-    on_unseen_steps(has_ranks);
+void Coverage::look(const Progress& progress, Duration elapsed, bool has_hooks) {
+  if (job_.history.steps.empty() && elapsed > (has_hooks ? first_step_max : first_python_max))
+    on_unseen_steps(has_hooks);
   if (told_ == Told::saves || progress.step() == 0) return;
   const Save* const saved = job_.history.newest_complete_save();
   // A check usually gets its checkpoint soon.
@@ -51,15 +51,15 @@ void Coverage::look(const Progress& progress, Duration elapsed, bool has_ranks) 
   }
 }
 
-void Coverage::on_unseen_steps(bool has_ranks) {
+void Coverage::on_unseen_steps(bool has_hooks) {
   if (!std::exchange(job_.history.notes.has_unseen_steps, true))
     job_.record_notes(/*is_durable=*/true);
   if (told_ != Told::nothing || option(run_.config, "resume-check") == "off") return;
   told_ = Told::no_steps;
   run_.journal.warning(fmt::format(
       "no step was seen so far, so {}, and is not checked. {}", what_a_restart_runs(run_.config),
-      has_ranks ? "Steps are seen once every rank updates the weights of a torch module"
-                : "No Python with torch has loaded our hooks: a wrapper must pass on PYTHONPATH "
+      has_hooks ? "Steps are seen once every rank updates the weights of a torch module"
+                : "No Python has loaded our hooks: a wrapper must pass on PYTHONPATH "
                   "and TESON_NODE, and leave out python's -I and -S"));
 }
 

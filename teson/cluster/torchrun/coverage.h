@@ -11,10 +11,10 @@ class Coverage {
  public:
   Coverage(const RunContext& run, JobProgress& job) : run_(run), job_(job) {}
 
-  /// `elapsed`: since the attempt's start. `has_ranks`: some process has imported torch.
-  void look(const Progress& progress, Duration elapsed, bool has_ranks);
+  /// `elapsed`: since the attempt's start. `has_hooks`: some Python has loaded them.
+  void look(const Progress& progress, Duration elapsed, bool has_hooks);
   /// The script seems to train, or to have trained, although no step was ever seen.
-  void on_unseen_steps(bool has_ranks);
+  void on_unseen_steps(bool has_hooks);
 
  private:
   enum class Told : std::uint8_t { nothing, no_steps, steps, no_saves, saves };

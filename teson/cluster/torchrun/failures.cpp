@@ -5,6 +5,8 @@
 #include <cstddef>
 #include <utility>
 
+#include <fmt/format.h>
+
 #include "teson/cluster/control/group_restarts.h"
 
 namespace teson::cluster::torchrun {
@@ -12,6 +14,11 @@ namespace {
 
 // The second try shows that it repeats, and the third is made on a spare if there is one.
 constexpr std::size_t tries_alike_max = 3;
+
+bool is_of_machine(const std::string& cause) {
+  return cause.starts_with("hang") || cause == "SIGKILL" || cause.starts_with("OutOfMemory") ||
+         cause.find("CUDA") != cause.npos;
+}
 
 }  // namespace
 
@@ -26,21 +33,30 @@ bool is_victim(const RankFailure& failure) {
 
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier) {
   const std::string& cause = failure.cause;
-  const bool is_of_machine = cause.starts_with("hang") || cause == "SIGKILL" ||
-                             cause.starts_with("OutOfMemory") || cause.find("CUDA") != cause.npos;
   // An inner launcher exits alike, whatever has happened.
   const bool repeats = cause == earlier && !failure.traceback.empty();
-  return !is_of_machine && !is_victim(failure) && !repeats;
+  return !is_of_machine(cause) && !is_victim(failure) && !repeats;
+}
+
+bool is_own_exception(const RankFailure& failure) {
+  return !failure.traceback.empty() && !is_of_machine(failure.cause) && !is_victim(failure);
 }
 
 bool is_disk_full(const RankFailure& failure) {
-  return failure.traceback.find("No space left on device") != std::string::npos ||
-         failure.traceback.find("Disk quota exceeded") != std::string::npos;
+  // torch.save hides the cause behind the last of these.
+  constexpr std::array signs = {"No space left on device", "Disk quota exceeded",
+                                "unexpected pos "};
+  return std::ranges::any_of(
+      signs, [&](const char* sign) { return failure.traceback.find(sign) != std::string::npos; });
 }
 
-RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects) {
+RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects,
+                        std::optional<int> returned) {
   if (const auto own = std::ranges::find_if_not(failures, is_victim); own != failures.end())
     return *own;
+  // An abort has no traceback, and may come from a rank's own teardown.
+  if (returned && !failures.front().traceback.empty())
+    return {*returned, "its script ended while other ranks still needed it"};
   for (const RankFailure& failure : failures)
     if (suspects.contains(failure.rank)) return failure;
   if (!suspects.empty()) return {*suspects.begin(), "hang", failures.front().traceback};
@@ -55,6 +71,19 @@ bool Streak::is_hopeless_after(const std::string& cause, std::int64_t furthest_s
   kinds_.insert(kind);
   return length() >= GroupRestarts::kills_max ||
          (kind != "SIGKILL" && kinds_.count(kind) >= tries_alike_max);
+}
+
+RestartPolicy::Decision RestartPolicy::decide(const FailedAttempt& attempt) {
+  if (restarts_++ == restarts_max_)
+    return {fmt::format("--max-restarts {} is used up", restarts_max_)};
+  if (attempt.has_only_final_export && is_own_exception(attempt.failure))
+    return {"the script had exported its weights, and a restart would train from step 0 again"};
+  if (attempt.may_get_further) streak_ = {};
+  if (streak_.is_hopeless_after(attempt.failure.cause, attempt.furthest_step))
+    return {fmt::format("{} attempts failed without a new step that we could see, so the run ends",
+                        streak_.length())};
+  if (!attempt.host.empty()) failed_hosts_.insert(attempt.host);
+  return {.avoids_host = failed_hosts_.count(attempt.host) > 1};
 }
 
 }  // namespace teson::cluster::torchrun

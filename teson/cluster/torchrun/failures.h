@@ -23,11 +23,15 @@ struct RankFailure {
 bool is_victim(const RankFailure& failure);
 /// Whether a damaged checkpoint could cause it. `earlier` has ended the last attempt that trained.
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier);
+/// Whether the script has raised it, for a reason other than a GPU or a collective.
+bool is_own_exception(const RankFailure& failure);
 bool is_disk_full(const RankFailure& failure);
 
 /// Picks the failure that explains the others, which are in the order of their arrival. A rank
-/// whose collective has failed is a victim: of another failure, or else of a suspect's hang.
-RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects);
+/// whose collective has failed is a victim: of another failure, of a rank whose script has
+/// `returned` too early, or else of a suspect's hang.
+RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects,
+                        std::optional<int> returned = {});
 
 /// Counts failures between which the job has reached no new step.
 class Streak {
@@ -39,6 +43,38 @@ class Streak {
  private:
   std::int64_t step_ = 0;
   std::multiset<std::string> kinds_;
+};
+
+/// What is known of a failed attempt.
+struct FailedAttempt {
+  RankFailure failure;
+  std::string host{};  ///< to which the failure points; empty if any host may be the cause
+  std::int64_t furthest_step = 0;  ///< of this session
+  /// A longer hang limit, or a script without visible steps, may get further the next time.
+  bool may_get_further = false;
+  /// The script has exported its weights after its last step, and has no checkpoint to resume from.
+  bool has_only_final_export = false;
+};
+
+/// Decides what follows a failed attempt. Pure.
+class RestartPolicy {
+ public:
+  struct Decision {
+    std::string why_final{};  ///< empty: the job restarts
+    /// The script is the likelier cause, so a spare is preferred, but the host gets no record.
+    bool avoids_host = false;
+  };
+
+  explicit RestartPolicy(int restarts_max) : restarts_max_(restarts_max) {}
+
+  Decision decide(const FailedAttempt& attempt);
+  bool has_restarts_left() const { return restarts_ < restarts_max_; }
+
+ private:
+  const int restarts_max_;
+  int restarts_ = 0;
+  Streak streak_;
+  std::multiset<std::string> failed_hosts_;
 };
 
 }  // namespace teson::cluster::torchrun

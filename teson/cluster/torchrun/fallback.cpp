@@ -6,6 +6,8 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/cluster/torchrun/options.h"
+
 namespace teson::cluster::torchrun {
 namespace {
 
@@ -20,7 +22,7 @@ Fallback::Fallback(JobProgress& job, bool inherits) : job_(job) {
   if (inherits && !notes_.unchecked.empty()) restore_ = {notes_.unchecked};
 }
 
-nlohmann::ordered_json Fallback::offer(bool uses_torchft) const {
+nlohmann::ordered_json Fallback::past(const job::Config& config, bool lists_files) const {
   const History& history = job_.history;
   auto saves = nlohmann::ordered_json::array();
   // Each stage gets its newest complete save, however many have followed.
@@ -32,11 +34,23 @@ nlohmann::ordered_json Fallback::offer(bool uses_torchft) const {
   }
   // What we have not seen may still have happened. A group of torchft needs no checkpoint.
   const bool has_trained = !history.steps.empty() || notes_.has_unseen_steps;
-  const char* const without_check = has_trained ? "doubtful" : "right";
+  const char* const without_check =
+      has_trained && notes_.is_completed != true ? "doubtful" : "right";
+  // Until a new run has written something, --resume would load the earlier run's checkpoint.
+  const bool has_only_earlier = !notes_.earlier_run.empty() && !history.may_have_saved();
+  std::map<std::string, std::string> inputs;
+  for (const auto& [name, digest] : history.inputs)
+    if (job_.repetition && (lists_files || !name.starts_with('/'))) inputs[name] = digest;
+  const Repetition repetition = job_.repetition.value_or(Repetition());
   return {{"saves", saves},
           {"rejected", rejected_},
-          {"may_have_saved", !stages.empty() || (has_trained && !uses_torchft)},
-          {"was_completed", job_.was_completed},
+          {"may_have_saved",
+           !stages.empty() || (has_trained && !has_only_earlier && !uses_torchft(config))},
+          {"is_repeated", job_.repetition.has_value()},
+          {"was_completed", repetition.was_completed},
+          {"changes", repetition.changes},
+          {"inputs", inputs},
+          {"earlier_run", notes_.earlier_run},
           {"run_began_ns", notes_.began_ns},
           {"verdict", restore_.empty() ? without_check : "pending"}};
 }
@@ -58,6 +72,13 @@ void Fallback::on_accepted(bool keeps_files) {
   on_restored();
 }
 
+void Fallback::on_new_run() {
+  obsolete_.insert(obsolete_.end(), notes_.unfinished.begin(), notes_.unfinished.end());
+  if (!notes_.earlier_run.empty()) obsolete_.push_back(notes_.earlier_run);
+  rejected_.clear();
+  on_accepted(/*keeps_files=*/true);
+}
+
 void Fallback::on_restored() {
   if (std::exchange(restore_, {}).empty()) return;
   notes_.unchecked.clear();
@@ -70,10 +91,13 @@ std::vector<std::string> Fallback::take_obsolete() {
 
 bool Fallback::on_failed_start(const Choice& choice) {
   const History& history = job_.history;
-  const bool was_only_a_try =
-      !choice.paths.empty() && history.saves.empty() && history.samples.size() <= 1;
+  const bool was_only_a_try = !choice.paths.empty() && !history.may_have_saved();
   if (!was_only_a_try && ++failed_starts_ < failed_starts_max) return false;
-  const bool gives_way = choice.has_earlier ? reject(choice) : on_wrong_state(choice);
+  bool gives_way = choice.has_earlier ? reject(choice) : on_wrong_state(choice);
+  // Exported weights, as of an earlier stage, need not be what --resume loads.
+  if (!gives_way && !choice.words.empty() &&
+      history.newest_complete_save(Save::Content::state) == nullptr)
+    gives_way = reject(choice);
   if (gives_way) failed_starts_ = 0;
   return gives_way;
 }

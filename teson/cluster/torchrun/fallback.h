@@ -12,6 +12,7 @@ namespace teson::cluster::torchrun {
 struct Choice {
   std::vector<std::string> paths{};
   bool has_earlier = false;
+  std::vector<std::string> words{};  ///< of --resume, filled in
 };
 
 /// Makes sure that an attempt finds a checkpoint that loads. Ranks keep the files that they replace
@@ -24,6 +25,8 @@ class Fallback {
   /// What the attempt with this label changes is undone, unless its resume is accepted.
   void on_unchecked_attempt(const std::string& label);
   void on_accepted(bool keeps_files);
+  /// The run is about to be replaced by a new one. Only one earlier run keeps its files.
+  void on_new_run();
   /// An attempt has failed before its first step. Returns whether the next gets another checkpoint.
   bool on_failed_start(const Choice& choice);
   /// Takes back the saves that a failure has interrupted, or a --resume that was only a try.
@@ -33,8 +36,9 @@ class Fallback {
   void give_up(job::RunEnd& end);
   void on_new_checkpoint() { rejected_.clear(); }
 
-  /// The fields of `start` by which a node chooses a checkpoint, and a rank the files to keep.
-  nlohmann::ordered_json offer(bool uses_torchft) const;
+  /// What the run has done so far, as the class Past of python/teson/torchrun/messages.py.
+  /// `lists_files`: the inputs include the files, which are many, and which only one node needs.
+  nlohmann::ordered_json past(const job::Config& config, bool lists_files = false) const;
   bool has_given_way() const { return !rejected_.empty() || !undone_.empty(); }
   /// What the nodes must do while no rank runs; `on_restored` once all have.
   const std::vector<std::string>& to_restore() const { return restore_; }

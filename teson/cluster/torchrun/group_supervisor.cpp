@@ -28,10 +28,6 @@ int GroupSupervisor::number(const char* name) const {
   return parse_number<int>(option(run_.config, name)).value_or(0);
 }
 
-std::string GroupSupervisor::label() const {
-  return fmt::format("{:08x}-{}", session_ >> 32, attempts_);
-}
-
 void GroupSupervisor::pass_on(int signal) {
   if (runs()) nodes_.tell_all(Order::signal, {{"signal", signal}});
 }
@@ -41,17 +37,15 @@ void GroupSupervisor::warn_once(const std::string& text) {
 }
 
 bool GroupSupervisor::runs() const {
-  return attempts_ > 0 && group().is_training() && attempt_.nodes_settled < size_;
+  const Phase phase = attempt_.life.phase();
+  return group().is_training() && phase >= Phase::running && phase < Phase::over;
 }
 
 void GroupSupervisor::begin_attempt() {
-  const bool may_have_saved = history_.newest_complete_save() == nullptr &&
-                              attempt_.choice.paths.empty() && progress_->count() > 0;
-  if (may_have_saved || !job_.progress.saved.empty()) fallback_.on_new_checkpoint();
   attempt_ = {.instance = group().instance};
   nodes_.begin_attempt();
   diagnosis_.reset();
-  progress_.emplace(run_, job_.progress, replica_, fallback_.has_given_way());
+  resumption_.begin_attempt(fmt::format("{:08x}-{}", session_ >> 32, attempts_ + 1));
 }
 
 void GroupSupervisor::on_message(int node, JsonFields& message) {
@@ -61,7 +55,7 @@ void GroupSupervisor::on_message(int node, JsonFields& message) {
   const auto kind = kind_named<RankReport>(name);
   if (!kind) return;
   const int rank = message.whole<int>("rank");
-  if (message.flag("is_tentative") && progress_->world_size() > attempt_.processes) return;
+  if (message.flag("is_tentative") && progress().world_size() > attempt_.processes) return;
   if (kind == RankReport::joined) attempt_.node_of[rank] = node;
   // Under an inner launcher, a launched process may have the number of another node's rank.
   if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
@@ -76,23 +70,34 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::hello:
       return prepare(node);
     case NodeReport::ready:
-      if (nodes_.on_ready(node, message)) start_ranks();
+      if (nodes_.on_ready(node, message)) survey();
+      return;
+    case NodeReport::surveyed:
+      return start_ranks(message);
+    case NodeReport::hooked:
+      attempt_.has_hooks = true;
       return;
     case NodeReport::output:
       return run_.journal.pass_on(message.text("text"),
                                   message.flag("error") ? STDERR_FILENO : STDOUT_FILENO);
-    case NodeReport::warning:
+    case NodeReport::notice:
       return warn_once(message.text("text"));
     case NodeReport::refused:
       return on_node_refusal(node, message.text("text"));
+    case NodeReport::input:
+      return progress().on_input(message.text("name"), message.text("digest"));
+    case NodeReport::compared:
+      return resumption_.on_compared(message);
+    case NodeReport::unprotected:
+      if (auto& repetition = job_.progress.repetition) repetition->has_lost_files = true;
+      return;
     case NodeReport::chose:
-      if (nodes_.node_rank(node) == 0)
-        attempt_.choice = {message.texts("paths"), message.flag("has_earlier")};
-      return nodes_.on_chose(node, message.texts("paths"));
+      return resumption_.on_chose(message);
     case NodeReport::save_wanted:
       return request_save();
     case NodeReport::signalled:
-      if (message.whole<int>("signal") == SIGTERM) attempt_.planned_end = "a node is evicted";
+      attempt_.was_signalled = true;
+      if (message.whole<int>("signal") == SIGTERM) attempt_.sequel.restart = "a node is evicted";
       return;
     case NodeReport::stacks:
       return;
@@ -100,9 +105,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return attempt_.failures.push_back(
           {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node});
     case NodeReport::exited:
-      if (message.flag("survives"))
-        parts_.cordon.on_unhealthy(nodes_.host(node),
-                                   "a rank has survived SIGKILL, and may still hold its GPU");
+      if (message.flag("survives")) attempt_.nodes_with_survivors.insert(node);
       attempt_.has_clean_exits &= message.flag("clean");
       if (!message.flag("clean")) terminate();
       return;
@@ -119,22 +122,31 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
 }
 
 void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFields& message) {
-  attempt_.save_requests.on_report(nodes_, progress_->world_size(), kind, message);
+  attempt_.save_requests.on_report(nodes_, progress().world_size(), kind, message);
+  if (kind == RankReport::stage_began || kind == RankReport::stage_ended)
+    attempt_.is_in_stage = kind == RankReport::stage_began;
+  if (kind == RankReport::stage_ended) attempt_.was_signalled = false;
+  if (kind == RankReport::joined) attempt_.has_own_timeout |= message.flag("has_own_timeout");
   if (kind == RankReport::write) {
     attempt_.waiting_writes.emplace_back(now(), Write::read(message));
+  } else if (kind == RankReport::returned) {
+    if (attempt_.life.is_running() && !attempt_.first_returned) attempt_.first_returned = rank;
+  } else if (kind == RankReport::blocked) {
+    attempt_.stalls.on_blocked(rank);
   } else if (kind == RankReport::left) {
     attempt_.stalls.on_exit(rank);
   } else if (kind == RankReport::collectives) {
     attempt_.stalls.on_answer(rank, Collectives::read(message));
   } else if (kind == RankReport::stack) {
     attempt_.stacks[rank] = message.text("text");
-    if (std::ssize(attempt_.stacks) == progress_->world_size())
+    if (std::ssize(attempt_.stacks) == progress().world_size())
       run_.journal.show(parts_.groups.stacks().record(std::exchange(attempt_.stacks, {})));
   } else {
-    const std::int64_t before = progress_->count();
-    progress_->on_report(rank, kind, message);
-    if (!snapshots_.on_report(*progress_, node, kind, message)) restart("a snapshot has failed");
-    if (before == progress_->count()) return;
+    const std::int64_t before = progress().count();
+    progress().on_report(rank, kind, message);
+    if (!snapshots_.on_report(progress(), node, kind, message))
+      end_with({.restart = "a snapshot has failed"});
+    if (before == progress().count()) return;
     on_step(/*is_first=*/before == 0, message.real("seconds"));
   }
   answer_writes();
@@ -142,13 +154,13 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
 
 void GroupSupervisor::on_step(bool is_first, double seconds) {
   if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
-  if (progress_->can_judge() && (snapshots_.is_loaded() || progress_->is_verdict_due())) judge();
-  if (!snapshots_.accepts_data(*progress_)) restart("a snapshot has failed");
-  furthest_step_ = std::max(furthest_step_, progress_->step());
-  if (!progress_->awaits_verdict() && !attempt_.is_terminating) {
+  if (resumption_.is_check_due()) check_resume();
+  if (!snapshots_.accepts_data(progress())) end_with({.restart = "a snapshot has failed"});
+  furthest_step_ = std::max(furthest_step_, progress().step());
+  if (!progress().awaits_verdict() && attempt_.life.is_running()) {
     const bool may_ask = can_save() && attempt_.save_requests.is_idle() && check_ == Check::none &&
-                         !attempt_.saves_before_leaving;
-    const Message due = snapshots_.on_step(*progress_, may_ask ? label() : "");
+                         !attempt_.saves_before_leaving && !run_.is_folder_stalled;
+    const Message due = snapshots_.on_step(progress(), may_ask ? resumption_.label() : "");
     if (!due.is_null()) attempt_.save_requests.request_snapshot(nodes_, dump_json(due));
   }
   settle(/*is_last=*/false);
@@ -161,12 +173,13 @@ void GroupSupervisor::on_step(bool is_first, double seconds) {
 void GroupSupervisor::answer_writes() {
   for (auto& writes = attempt_.waiting_writes; !writes.empty(); writes.pop_front()) {
     const auto& [since, write] = writes.front();
-    if (progress_->awaits_verdict() && progress_->is_ahead(write) && now() < since + write_wait_max)
+    if (progress().awaits_verdict() && progress().is_ahead(write) && now() < since + write_wait_max)
       return;
-    if (progress_->can_judge() && progress_->is_verdict_due_before(write)) judge();
+    if (progress().can_judge() && progress().is_verdict_due_before(write))
+      check_resume(&write.save);
     advance_check();  // its restart must repeat some steps, so no further save may begin
-    if (attempt_.is_killed && write.waits) continue;
-    progress_->on_write(write);
+    if (attempt_.life.was_killed() && write.waits) continue;
+    progress().on_write(write);
     const int rank = write.save.rank;
     if (write.waits) nodes_.tell(attempt_.node_of[rank], Order::may_write, {{"rank", rank}});
   }
@@ -192,109 +205,86 @@ void GroupSupervisor::prepare(int node) {
               {{"options", values},
                {"nodes", parts_.groups.shards()},
                {"session", session_},
-               {"kept", std::filesystem::absolute(run_.paths.dir / "kept").string()},
+               {"kept", kept_},
                {"instance", attempt_.instance},
-               {"restore", fallback_.to_restore()},
-               {"discard", Message::array()}});
+               {"restore", fallback_.to_restore()}});
 }
 
-void GroupSupervisor::start_ranks() {
+// One node looks at the files for all, whose number would otherwise multiply the load on storage.
+void GroupSupervisor::survey() {
+  if (!attempt_.life.advance(Event::nodes_ready)) return;
+  fallback_.on_restored();
+  nodes_.tell(nodes_.first(), Order::survey,
+              {{"command", run_.config.script.command},
+               {"past", fallback_.past(run_.config, /*lists_files=*/true)}});
+}
+
+void GroupSupervisor::start_ranks(JsonFields& surveyed) {
+  if (!attempt_.life.advance(Event::checkpoint_chosen)) return;
   const int world_size = attempt_.processes = nodes_.processes();
-  progress_->set_world_size(world_size);
   attempt_.began = now();
   ++attempts_;
-  fallback_.on_restored();
-  if (progress_->awaits_verdict()) fallback_.on_unchecked_attempt(label());
   if (size_ != run_.shards()) slowdown_ = {};
   if (const int before = std::exchange(size_, run_.shards()); before != size_)
     run_.journal.warning(fmt::format(
         "the job runs on {} instead of {} nodes, with a world size of {}. Unless the script "
         "compensates, that changes the global batch",
         size_, before, world_size));
-  Message start{{"command", run_.config.script.command},
-                {"world_size", world_size},
+  Message start{{"world_size", world_size},
                 {"interface", run_.hosts.interface},
                 {"replica", replica_},
                 {"lighthouse", job_.workers.order().lighthouse},
                 {"shares_host", run_.hosts.count == 0 && parts_.groups.size() > 1},
                 {"attempt", attempts_ - 1},
-                {"label", label()},
-                {"snapshot", snapshots_.begin_attempt(world_size)},
                 {"logs", run_.paths.logs().string()},
                 {"saves_in_place", saves_in_place_}};
-  start.update(fallback_.offer(uses_torchft(run_.config)));
+  start.update(resumption_.on_surveyed(surveyed));
   nodes_.start(std::move(start));
   job_.progress.reports.entered(
       {.replica = replica_, .instance = attempt_.instance, .epoch = attempts_});
 }
 
-void GroupSupervisor::judge() {
-  if (attempt_.is_killed) return;
-  Landing landing = progress_->landing();
-  if (!snapshots_.accepts(landing)) return restart("a snapshot has failed");
-  if (snapshots_.is_loaded()) landing.text += "; from a snapshot";
-  const bool is_right = landing.kind < Landing::Kind::doubtful;
-  // The others have left torchft's quorum, as to export the result, and so could not heal it.
-  if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step)
-    return restart("it is behind a group that still runs");
-  if (job_.progress.was_completed && landing.step == 0) {
-    attempt_.run_end = {.kind = job::EndKind::completed, .step = history_.steps.back().step};
-    run_.journal.show(
-        "this run's script has ended before, and would start over. To let it: --start-anew");
-    return terminate(SIGKILL);
-  }
-  if ((landing.is_wrong() || landing.is_unknown) && !uses_torchft(run_.config) &&
-      fallback_.on_wrong_state(attempt_.choice, landing.is_wrong() ? refusal_of(landing) : ""))
-    return restart("it goes back to an earlier state");
-  if (landing.is_wrong() && option(run_.config, "resume-check") == "stop")
-    return refuse(refusal_of(landing));
-  fallback_.on_accepted(/*keeps_files=*/!is_right);
-  progress_->accept(landing);
-  nodes_.tell_all(Order::verdict, {{"verdict", is_right ? "right" : "doubtful"}});
-  if (!is_right)
-    run_.journal.warning(fmt::format(
-        "this restart may have lost work, so any earlier files that it replaces are kept in '{}'",
-        (run_.paths.dir / "kept" / label()).string()));
-  if (check_ == Check::after_restart &&
-      (landing.kind != Landing::Kind::checked || landing.is_rounded))
-    refuse("check failed: " + landing.text);
+void GroupSupervisor::check_resume(const Save* save) {
+  if (!attempt_.life.was_killed())
+    end_with(resumption_.check(save, /*is_strict=*/check_ == Check::after_restart));
 }
 
 // Files are put back only when no rank runs any more.
 void GroupSupervisor::settle(bool is_last) {
-  std::vector<std::string> obsolete = progress_->saves().take_obsolete();
+  std::vector<std::string> obsolete = progress().saves().take_obsolete();
   std::ranges::move(fallback_.take_obsolete(), std::back_inserter(obsolete));
   const std::vector<std::string> snapshots = snapshots_.take_obsolete();
   if (obsolete.empty() && snapshots.empty() && !is_last) return;
-  nodes_.tell_all(Order::settle,
-                  {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
-                   {"discard", obsolete},
-                   {"snapshots", snapshots},
-                   {"kills", is_last && attempt_.is_terminating},
-                   {"is_last", is_last}});
+  nodes_.tell_all(
+      Order::settle,
+      {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
+       {"discard", obsolete},
+       {"snapshots", snapshots},
+       {"kills", is_last && (attempt_.life.was_cut_short() || attempt_.sequel.is_set())},
+       {"is_last", is_last}});
 }
 
 void GroupSupervisor::request_save() {
-  if (attempt_.is_terminating) return;
+  if (attempt_.life.was_cut_short()) return;
   if (!can_save())
     return warn_once("this script cannot be asked to save, so its own checkpoints count");
   attempt_.save_requests.request(nodes_, job_.progress.saved.size());
 }
 
 void GroupSupervisor::tick(bool polls) {
-  if (!runs() || attempt_.is_terminating) progress_->end();
+  if (!runs() || attempt_.life.was_cut_short()) progress().end();
   if (!runs()) return;
   if (diagnosis_ && diagnosis_->tick()) {
-    if (attempt_.nodes_ended == size_) decide();
+    decide();
     diagnosis_.reset();
   }
-  if (attempt_.nodes_ended == size_) return;
+  if (!attempt_.life.has_ranks()) return;
   answer_writes();
   settle(/*is_last=*/false);
-  job_.coverage.look(*progress_, now() - attempt_.began, !attempt_.node_of.empty());
-  if (!attempt_.is_terminating) leave_if_asked();
+  job_.coverage.look(progress(), now() - attempt_.began, attempt_.has_hooks);
+  if (attempt_.life.is_running()) leave_if_asked();
   advance_check();
-  if (!attempt_.is_terminating && attempt_.failures.empty() && polls && attempt_.stalls.tick())
+  if (attempt_.life.is_running() && attempt_.failures.empty() && polls && attempt_.stalls.tick())
     poll();
 }
 
@@ -309,14 +299,14 @@ void GroupSupervisor::leave_if_asked() {
   }
   const std::string move = stops ? "" : reason_to_move();
   if (!stops && move.empty()) return attempt_.saves_before_leaving.reset();
-  if (progress_->step() > 0 && (stops || !progress_->has_peers())) {
+  if (progress().step() > 0 && (stops || !progress().has_peers())) {
     if (!attempt_.saves_before_leaving) attempt_.saves_before_leaving = job_.progress.saved.size();
     if (job_.progress.saved.size() == attempt_.saves_before_leaving) {
       request_save();
       if (!stops || can_save()) return;
     }
   }
-  attempt_.planned_end = move;
+  attempt_.sequel.restart = move;
   terminate(job_.stop_signal);
 }
 
@@ -331,36 +321,41 @@ std::string GroupSupervisor::reason_to_move() const {
 }
 
 void GroupSupervisor::advance_check() {
-  if (check_ == Check::none || attempt_.is_terminating || progress_->count() == 0) return;
+  if (check_ == Check::none || attempt_.life.was_cut_short() || attempt_.sequel.is_set() ||
+      progress().count() == 0)
+    return;
   const auto& saved = job_.progress.saved;
   if (check_ == Check::before_restart) {
     if (saved.empty() && can_save()) request_save();
     if (saved.empty()) return;
-    if (std::cmp_less(progress_->step() - *saved.begin(), History::steps_compared)) return;
+    if (std::cmp_less(progress().step() - *saved.begin(), History::steps_compared)) return;
     check_ = Check::after_restart;
-    restart("--check restarts it");
-  } else if (!progress_->is_comparing()) {
+    end_with({.restart = "--check restarts it"});
+  } else if (!progress().is_comparing()) {
     check_ = Check::none;
-    if (progress_->differences().empty())
+    if (progress().differences().empty())
       return run_.journal.show("check passed; training goes on");
     refuse(fmt::format(
         "check failed: the resume changes the {}. Without --check that is only a warning",
-        fmt::join(progress_->differences(), " and the ")));
+        fmt::join(progress().differences(), " and the ")));
   }
 }
 
 void GroupSupervisor::poll() {
   Stalls& stalls = attempt_.stalls;
-  if (const auto finding = stalls.judge(progress_->count())) {
+  if (const auto finding = stalls.judge(progress().count())) {
     run_.journal.warning(
         parts_.groups.size() > 1 ? fmt::format("replica {}: {}", replica_, *finding) : *finding);
-    nodes_.tell_all(Order::stacks, {});
+    nodes_.tell_all(Order::dump_stacks, {});
   }
   nodes_.tell_all(Order::poll, {});
   if (history_.steps.empty()) return;
-  const auto hang = progress_->count() == 0
+  const auto hang = progress().count() == 0
                         ? hang_limit_.judge_start(stalls)
                         : hang_limit_.judge_training(stalls, furthest_step_, cost_of_restart());
+  const auto limit = static_cast<int>(to_seconds(hang_limit_.step_limit()));
+  if (std::exchange(job_.progress.history.notes.hang_limit_seconds, limit) != limit)
+    job_.progress.record_notes(/*is_durable=*/false);
   if (hang == HangLimit::Hang::none) return;
   if (hang == HangLimit::Hang::within_step)
     run_.journal.warning(fmt::format(
@@ -370,12 +365,17 @@ void GroupSupervisor::poll() {
   attempt_.failures.push_back(stalls.suspects().empty()
                                   ? RankFailure{0, std::string(hang_of_all)}
                                   : RankFailure{*stalls.suspects().begin(), "hang"});
-  nodes_.tell_all(Order::stacks, {{"records", true}});
+  nodes_.tell_all(Order::dump_stacks, {{"records", true}});
   terminate(SIGKILL);
 }
 
 Duration GroupSupervisor::cost_of_restart() const {
-  if (restarts_ == number("max-restarts")) return Duration::max();
+  // That a script saves does not mean that it would load.
+  const bool is_known_to_resume = attempt_.is_in_stage || can_save() ||
+                                  history_.notes.has_resumed ||
+                                  !option(run_.config, "resume").empty();
+  if (!is_known_to_resume || attempt_.has_own_timeout || !restart_policy_.has_restarts_left())
+    return Duration::max();
   if (history_.newest_complete_save(Save::Content::state) != nullptr ||
       !history_.notes.snapshot.path.empty())
     return {};
@@ -384,28 +384,24 @@ Duration GroupSupervisor::cost_of_restart() const {
 
 void GroupSupervisor::diagnose(const std::string& occasion) {
   if (run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore && !attempt_.node_of.empty())
-    diagnosis_.emplace(parts_, nodes_, occasion, /*is_live=*/attempt_.nodes_ended < size_);
+    diagnosis_.emplace(parts_, nodes_, occasion, /*is_live=*/attempt_.life.has_ranks());
 }
 
-void GroupSupervisor::restart(std::string why) {
-  attempt_.planned_end = std::move(why);
-  if (!attempt_.is_killed) terminate(SIGKILL);
-}
-
-void GroupSupervisor::refuse(std::string reason) {
-  attempt_.run_end = {.reason = std::move(reason)};
-  terminate(SIGKILL);  // a handler of SIGTERM might save the wrong state
+void GroupSupervisor::end_with(Sequel sequel) {
+  if (!sequel.is_set()) return;
+  if (!attempt_.sequel.run_end) attempt_.sequel = std::move(sequel);
+  terminate(SIGKILL);
 }
 
 void GroupSupervisor::terminate(int signal) {
-  progress_->end();
-  attempt_.is_killed |= signal == SIGKILL;
-  if (!std::exchange(attempt_.is_terminating, true) || signal == SIGKILL)
+  progress().end();
+  if (attempt_.life.advance(signal == SIGKILL ? Event::kill : Event::terminate))
     nodes_.tell_all(Order::terminate, {{"signal", signal}});
 }
 
 RankFailure GroupSupervisor::first_failure() const {
-  return first_cause(attempt_.failures, attempt_.stalls.lasting_suspects());
+  return first_cause(attempt_.failures, attempt_.stalls.lasting_suspects(),
+                     attempt_.first_returned);
 }
 
 // Whatever its words, an error that ends a long wait within a step may be a timeout.
@@ -415,10 +411,23 @@ bool GroupSupervisor::has_hidden_cause() const {
          attempt_.stalls.stuck() >= Stalls::lasting_min;
 }
 
+// A host gets no record, since it is fit again once the process has gone.
+void GroupSupervisor::report_survivors() {
+  const std::set<int>& nodes = attempt_.nodes_with_survivors;
+  const std::string finding = "a rank has survived SIGKILL, and may still hold its GPU";
+  if (2 * std::ssize(nodes) > size_)
+    return run_.journal.warning(fmt::format("on {} of {} hosts, {}", nodes.size(), size_, finding));
+  for (const int node : nodes) {
+    run_.journal.evidence(nodes_.host(node), std::nullopt, finding);
+    parts_.cordon.add(nodes_.host(node), Cordon::Reason::suspect);
+  }
+}
+
 void GroupSupervisor::on_ranks_end() {
+  if (!attempt_.life.advance(Event::ranks_ended)) return;
+  report_survivors();
   diagnosis_.reset();
-  const bool is_expected =
-      attempt_.run_end || !attempt_.planned_end.empty() || parts_.stops.is_stopping();
+  const bool is_expected = attempt_.sequel.is_set() || parts_.stops.is_stopping();
   if (!is_expected && !attempt_.failures.empty() && has_hidden_cause())
     diagnose(fmt::format("the job has failed ({})", first_failure().cause));
   if (!diagnosis_) decide();
@@ -426,37 +435,39 @@ void GroupSupervisor::on_ranks_end() {
 
 // What follows, which on_attempt_end does once the nodes have settled the files.
 void GroupSupervisor::decide() {
-  const bool has_finished = !attempt_.is_terminating && attempt_.failures.empty();
-  const bool has_trained = progress_->has_overtaken() && attempt_.choice.paths.empty();
+  if (!attempt_.life.advance(Event::decided)) return;
+  const bool has_finished = !attempt_.life.was_cut_short() && attempt_.failures.empty();
+  const bool has_trained = progress().has_overtaken() && resumption_.choice().paths.empty();
   // A script that was cut short may still have been warming up.
-  if (progress_->can_judge() &&
-      (has_finished || has_trained || progress_->landing().kind <= Landing::Kind::unchecked))
-    judge();
-  if (has_finished && progress_->count() == 0) fallback_.on_accepted(/*keeps_files=*/false);
+  if (progress().can_judge() &&
+      (has_finished || has_trained || progress().landing().kind <= Landing::Kind::unchecked))
+    check_resume();
+  if (has_finished && progress().count() == 0) end_with(resumption_.on_end_without_steps());
   if (attempt_.has_clean_exits)
-    progress_->on_clean_exit(has_finished ? OpenSaves::Exit::at_end : OpenSaves::Exit::at_signal);
+    progress().on_clean_exit(has_finished ? OpenSaves::Exit::at_end : OpenSaves::Exit::at_signal);
   advance_check();
   const bool has_raised = !attempt_.failures.empty() && !attempt_.failures[0].traceback.empty();
-  if (history_.steps.empty() && (has_finished || (attempt_.node_of.empty() && !has_raised)))
-    job_.coverage.on_unseen_steps(!attempt_.node_of.empty());
-  if (!attempt_.run_end && attempt_.planned_end.empty() && !parts_.stops.is_stopping()) {
+  if (history_.steps.empty() && !attempt_.sequel.is_set() &&
+      (has_finished || (attempt_.node_of.empty() && !has_raised)))
+    job_.coverage.on_unseen_steps(attempt_.has_hooks);
+  if (!attempt_.sequel.is_set() && !parts_.stops.is_stopping()) {
     if (!attempt_.failures.empty()) {
       on_failure();
     } else if (check_ != Check::none) {
       refuse(
           "not checked: --check needs a checkpoint with three optimizer steps after it, but the "
           "script has ended");
-    } else if (progress_->awaits_verdict() && !history_.steps.empty()) {
-      run_.journal.show("the script has ended without a further step, so its state is not checked");
+    } else {
+      resumption_.on_success(/*has_work_left=*/attempt_.is_in_stage || attempt_.was_signalled);
     }
   }
-  if (attempt_.run_end) fallback_.give_up(*attempt_.run_end);
+  if (attempt_.sequel.run_end) fallback_.give_up(*attempt_.sequel.run_end);
   snapshots_.end_attempt();
   if (has_finished) snapshots_.give_up("the script has ended");
   settle(/*is_last=*/true);
 }
 
-void GroupSupervisor::on_failure() {
+std::string GroupSupervisor::blame() {
   const auto culprit = diagnosis_ ? diagnosis_->culprit() : std::nullopt;
   const bool has_suspects = !attempt_.stalls.lasting_suspects().empty();
   RankFailure& first = attempt_.first_failure.emplace(first_failure());
@@ -469,50 +480,61 @@ void GroupSupervisor::on_failure() {
   if (culprit) cause = fmt::format("faulty host '{}': {}", host, first.cause);
   if (job_.said.insert(first.traceback).second) run_.journal.show(first.traceback);
   run_.journal.died(replica_, cause, now());
+  return cause;
+}
+
+void GroupSupervisor::on_failure() {
+  const std::string cause = blame();
+  const RankFailure& first = *attempt_.first_failure;
   const auto give_up = [&](const std::string& why) {
-    attempt_.run_end = {.reason = fmt::format("{}; {}. All ranks' output: teson logs {}", cause,
-                                              why, run_.paths.dir.string())};
+    attempt_.sequel.run_end = {.reason = fmt::format("{}; {}. All ranks' output: teson logs {}",
+                                                     cause, why, run_.paths.dir.string())};
   };
   // It may have been writing the result, and nobody is left to heal it.
-  if (!job_.completed.empty() && progress_->count() > 0)
+  if (!job_.completed.empty() && progress().count() > 0)
     return give_up("another group has finished");
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
     run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
   if (is_disk_full(first)) snapshots_.give_up("a disk is full");
-  if (!progress_->awaits_verdict()) last_training_failure_ = first.cause;
-  const bool has_failed_to_load = progress_->awaits_verdict() && !uses_torchft(run_.config) &&
-                                  may_be_from_loading(first, last_training_failure_) &&
-                                  (progress_->count() == 0 || progress_->landing().step == 0);
-  if (progress_->awaits_verdict() && snapshots_.on_failed_start(has_failed_to_load)) return;
-  if (has_failed_to_load && fallback_.on_failed_start(attempt_.choice)) return;
-  if (restarts_++ == number("max-restarts"))
-    return give_up(fmt::format("--max-restarts {} is used up", restarts_ - 1));
+  if (resumption_.on_failure(first)) return;
+
   // Without steps to go by, a long attempt or a new checkpoint is progress.
-  const bool has_saved =
-      std::exchange(last_choice_, attempt_.choice.paths) != attempt_.choice.paths;
+  const std::vector<std::string>& choice = resumption_.choice().paths;
+  const bool has_saved = std::exchange(last_choice_, choice) != choice;
   const bool was_long = now() - attempt_.began - attempt_.stalls.stalled() > unseen_progress_min;
-  if (history_.steps.empty() && (has_saved || was_long)) streak_ = {};
-  if (attempt_.may_be_slow && !culprit) streak_ = {};
-  if (streak_.is_hopeless_after(first.cause, furthest_step_))
-    return give_up(
-        fmt::format("{} attempts failed without a new step that we could see, so the run ends",
-                    streak_.length()));
-  // The script is the likelier cause, so a spare is preferred, but the host gets no record.
-  if (!has_suspects && has_hidden_cause()) return;
-  failed_hosts_.insert(host);
-  if (failed_hosts_.count(host) > 1) parts_.cordon.add(host, Cordon::Reason::suspect);
+  const bool has_culprit = diagnosis_ && diagnosis_->culprit();
+  const bool points_to_host = !attempt_.stalls.lasting_suspects().empty() || !has_hidden_cause();
+  const FailedAttempt failed{
+      .failure = first,
+      .host = points_to_host ? nodes_.host(*first.node) : "",
+      .furthest_step = furthest_step_,
+      .may_get_further = (history_.steps.empty() && (has_saved || was_long)) ||
+                         (attempt_.may_be_slow && !has_culprit),
+      .has_only_final_export =
+          !attempt_.is_in_stage && history_.has_only_export_of(progress().step())};
+  const auto [why_final, avoids_host] = restart_policy_.decide(failed);
+  if (avoids_host) parts_.cordon.add(failed.host, Cordon::Reason::suspect);
+  if (why_final.empty()) return;
+  // OpenCLIP, for one, refuses its existing folder unless it is told to resume.
+  const bool may_need_resume = !history_.saves.empty() && progress().count() == 0 && choice.empty();
+  give_up(
+      why_final +
+      (may_need_resume
+           ? ". If the script needs arguments to go on from its checkpoint, name them with --resume"
+           : ""));
 }
 
 void GroupSupervisor::on_attempt_end() {
+  if (!attempt_.life.advance(Event::nodes_settled)) return;
   Stops& stops = parts_.stops;
   fallback_.on_restored();
-  if (attempt_.run_end && attempt_.first_failure && progress_->has_peers())
-    return stops.give_up(attempt_.run_end->reason);
-  if (attempt_.run_end) return stops.end(*attempt_.run_end);
+  if (attempt_.sequel.run_end && attempt_.first_failure && progress().has_peers())
+    return stops.give_up(attempt_.sequel.run_end->reason);
+  if (attempt_.sequel.run_end) return stops.end(*attempt_.sequel.run_end);
   if (stops.is_stopping()) return;
-  if (!attempt_.planned_end.empty()) {
+  if (!attempt_.sequel.restart.empty()) {
     parts_.groups.tell(group(),
-                       ReplicaLifecycle::Dismissed{attempt_.planned_end, /*is_planned=*/true});
+                       ReplicaLifecycle::Dismissed{attempt_.sequel.restart, /*is_planned=*/true});
   } else if (attempt_.first_failure) {
     parts_.groups.tell(group(), ReplicaLifecycle::ScriptFailed{attempt_.first_failure->cause});
     // The records name the host whose worker exits first.

@@ -2,6 +2,7 @@
 
 #include <csignal>
 #include <deque>
+#include <filesystem>
 #include <map>
 #include <optional>
 #include <set>
@@ -11,18 +12,18 @@
 #include "teson/base/random.h"
 #include "teson/cluster/torchrun/diagnosis.h"
 #include "teson/cluster/torchrun/failures.h"
-#include "teson/cluster/torchrun/fallback.h"
+#include "teson/cluster/torchrun/lifecycle.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/pace.h"
-#include "teson/cluster/torchrun/progress.h"
+#include "teson/cluster/torchrun/resumption.h"
 #include "teson/cluster/torchrun/save_requests.h"
 #include "teson/cluster/torchrun/shared_job.h"
-#include "teson/cluster/torchrun/snapshots.h"
 #include "teson/cluster/torchrun/stalls.h"
 
 namespace teson::cluster::torchrun {
 
-/// Leads each life of one replica group, an attempt, from the start of its ranks to their end.
+/// Leads each life of one replica group, an attempt, through the phases of its Lifecycle. It passes
+/// the nodes' reports to Resumption, Stalls and RestartPolicy, and carries out their decisions.
 class GroupSupervisor {
  public:
   GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
@@ -35,42 +36,50 @@ class GroupSupervisor {
   /// Whether its ranks have been started, and some still run.
   bool runs() const;
   /// Whether they have also made a step.
-  bool has_joined() const { return runs() && progress_->count() > 0; }
-  std::int64_t step() const { return progress_->step(); }
-  int world_size() const { return progress_->world_size(); }
+  bool has_joined() const { return runs() && progress().count() > 0; }
+  std::int64_t step() const { return progress().step(); }
+  int world_size() const { return progress().world_size(); }
   const Nodes& nodes() const { return nodes_; }
 
  private:
   using Message = nlohmann::ordered_json;
+  using Phase = Lifecycle::Phase;
+  using Event = Lifecycle::Event;
   enum class Check : std::uint8_t { none, before_restart, after_restart };
   struct Attempt {
     std::uint64_t instance = 0;
-    std::map<int, int> node_of{};  ///< by rank, for those that have joined
-    int processes = 0;             ///< that the nodes launch
+    Lifecycle life{};
+    Sequel sequel{};
     Instant began{};
-    Choice choice{};
+    int nodes_ended = 0;
+    int nodes_settled = 0;
+
+    int processes = 0;             ///< that the nodes launch
+    std::map<int, int> node_of{};  ///< by rank, for those that have joined
+    bool has_hooks = false;        ///< some Python has loaded them
+    bool is_in_stage = false;      ///< in a framework's training loop that we make resume
+    bool has_own_timeout = false;  ///< the script has chosen one for its collectives
     std::deque<std::pair<Instant, Write>> waiting_writes{};
     SaveRequests save_requests{};
     std::optional<std::size_t> saves_before_leaving{};
+    bool has_eviction_notice = false;
+    bool was_signalled = false;  ///< a handler of the script has got a signal from us
     Stalls stalls{};
     std::map<int, std::string> stacks{};
+
     std::vector<RankFailure> failures{};
-    std::optional<job::RunEnd> run_end{};  ///< if the run ends with this attempt
-    std::string planned_end{};             ///< why it is restarted without a failure
-    bool is_terminating = false;
-    bool is_killed = false;
-    bool may_be_slow = false;  ///< it was ended for a hang, by a limit that we chose
+    std::optional<int> first_returned{};   ///< the first rank whose script has ended by itself
+    std::set<int> nodes_with_survivors{};  ///< of SIGKILL
+    bool may_be_slow = false;              ///< it was ended for a hang, by a limit that we chose
     bool has_clean_exits = true;
-    bool has_eviction_notice = false;
     std::optional<RankFailure> first_failure{};  ///< once all nodes have ended
-    int nodes_ended = 0;
-    int nodes_settled = 0;
   };
 
+  Progress& progress() { return resumption_.progress(); }
+  const Progress& progress() const { return resumption_.progress(); }
   Group& group() const { return parts_.groups[replica_]; }
   int number(const char* name) const;
-  std::string label() const;
-  bool can_save() const { return attempt_.save_requests.are_possible(progress_->world_size()); }
+  bool can_save() const { return attempt_.save_requests.are_possible(progress().world_size()); }
   void warn_once(const std::string& text);
 
   void begin_attempt();
@@ -78,9 +87,10 @@ class GroupSupervisor {
   void on_rank_report(int node, int rank, RankReport kind, JsonFields& message);
   void on_node_refusal(int node, const std::string& text);
   void prepare(int node);
-  void start_ranks();
+  void survey();
+  void start_ranks(JsonFields& surveyed);
   void answer_writes();
-  void judge();
+  void check_resume(const Save* save = nullptr);
   void settle(bool is_last);
   void request_save();
   void leave_if_asked();
@@ -90,15 +100,18 @@ class GroupSupervisor {
   Duration cost_of_restart() const;
   void diagnose(const std::string& occasion);
   void on_step(bool is_first, double seconds);
-  /// Without a failure, and so without counting against --max-restarts.
-  void restart(std::string why);
-  void refuse(std::string reason);
+  /// Kills the ranks if the sequel is set, since a handler of SIGTERM might save a wrong state.
+  void end_with(Sequel sequel);
+  void refuse(std::string reason) { end_with({.run_end = {{.reason = std::move(reason)}}}); }
   void terminate(int signal = SIGTERM);
   void on_ranks_end();
   void decide();
   RankFailure first_failure() const;
   /// Whether a GPU or a link of any host could have caused it.
   bool has_hidden_cause() const;
+  void report_survivors();
+  /// Records the first failure, and returns its description.
+  std::string blame();
   void on_failure();
   void on_attempt_end();
 
@@ -107,25 +120,23 @@ class GroupSupervisor {
   Parts& parts_ = job_.parts;
   const RunContext& run_ = parts_.context;
   const History& history_ = job_.progress.history;
-  Fallback fallback_{job_.progress, /*inherits=*/replica_ == 0};
-  Snapshots snapshots_{run_, job_.progress};
-  /// Of the attempt; always set.
-  std::optional<Progress> progress_{std::in_place, run_, job_.progress, replica_, false};
   const std::uint64_t session_ = entropy64();
   Nodes nodes_{job_, replica_};
+  Resumption resumption_{run_, job_.progress, nodes_, replica_};
+  Fallback& fallback_ = resumption_.fallback();
+  Snapshots& snapshots_ = resumption_.snapshots();
+  const std::string kept_ = std::filesystem::weakly_canonical(run_.paths.dir) / "kept";
   Attempt attempt_;
   std::optional<Diagnosis> diagnosis_;  ///< under way
   int attempts_ = 0;
-  int restarts_ = 0;                       ///< after failures of ranks
   int size_ = run_.config.cluster.shards;  ///< the nodes of the last attempt
   std::int64_t furthest_step_ = 0;
-  Streak streak_;
+  RestartPolicy restart_policy_{number("max-restarts")};
   std::vector<std::string> last_choice_;
-  std::string last_training_failure_;
-  HangLimit hang_limit_{hang_timeout(run_.config)};
+  HangLimit hang_limit_{hang_timeout(run_.config),
+                        std::chrono::seconds(history_.notes.hang_limit_seconds)};
   Slowdown slowdown_;
   bool saves_in_place_ = false;
-  std::multiset<std::string> failed_hosts_;
   Check check_ = number("check") == 1 ? Check::before_restart : Check::none;
 };
 

@@ -79,7 +79,8 @@ Save Save::read(JsonFields& fields) {
       .is_complete = fields.flag("complete"),
       .is_written = fields.flag("written"),
       .content = content ? Content{*content} : Content::state,
-      .name = name.empty() && !paths.empty() ? paths.back() : name};
+      .name = name.empty() && !paths.empty() ? paths.back() : name,
+      .is_in_background = fields.flag("background")};
 }
 
 nlohmann::ordered_json as_json(const Save& save, std::size_t index) {
@@ -93,7 +94,8 @@ nlohmann::ordered_json as_json(const Save& save, std::size_t index) {
           {"complete", save.is_complete},
           {"written", save.is_written},
           {"content", save.content},
-          {"name", save.name}};
+          {"name", save.name},
+          {"background", save.is_in_background}};
 }
 
 nlohmann::ordered_json as_json(const Notes& notes) {
@@ -105,7 +107,12 @@ nlohmann::ordered_json as_json(const Notes& notes) {
           {"snapshot_step", notes.snapshot.step},
           {"stage", notes.snapshot.stage},
           {"processes", notes.snapshot.processes},
-          {"snapshot_paths", notes.snapshot_paths}};
+          {"snapshot_paths", notes.snapshot_paths},
+          {"completed", notes.is_completed == true},
+          {"completed_step", notes.first_completed_step},
+          {"resumed", notes.has_resumed},
+          {"hang_limit", notes.hang_limit_seconds},
+          {"earlier_run", notes.earlier_run}};
 }
 
 void History::read(std::string_view line) {
@@ -126,7 +133,16 @@ void History::read(std::string_view line) {
                        fields.whole<int>("stage"), fields.whole<int>("processes")};
       read.snapshot_paths = fields.texts("snapshot_paths");
     }
+    if (fields.is_set("completed")) {
+      read.is_completed = fields.flag("completed");
+      read.first_completed_step = fields.whole<std::int64_t>("completed_step");
+      read.has_resumed = fields.flag("resumed");
+      read.hang_limit_seconds = fields.whole<int>("hang_limit");
+      read.earlier_run = fields.text("earlier_run");
+    }
     if (fields.check()) notes = std::move(read);
+  } else if (fields.is_set("input")) {
+    inputs[fields.text("input")] = fields.text("digest");
   } else if (const Fingerprint print = Fingerprint::read(fields);
              fields.check() && print.step > 0) {
     steps.push_back(print);
@@ -149,6 +165,11 @@ const Save* History::newest_complete_save(Save::Content least) const {
     return save.is_complete && save.content >= least;
   });
   return found == saves.rend() ? nullptr : &*found;
+}
+
+bool History::has_only_export_of(std::int64_t step) const {
+  return !saves.empty() && saves.back().step == step && saves.back().is_written &&
+         std::ranges::count(saves, Save::Content::state, &Save::content) == 0;
 }
 
 bool History::begins_stage(std::int64_t after, std::int64_t last) const {

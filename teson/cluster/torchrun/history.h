@@ -3,6 +3,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <set>
 #include <string>
 #include <string_view>
@@ -48,7 +49,8 @@ struct Save {
   bool is_complete = false;
   bool is_written = false;  ///< no known writer is at work, but more files may follow
   Content content = Content::state;
-  std::string name{};  ///< a path that holds weights
+  std::string name{};             ///< a path that holds weights
+  bool is_in_background = false;  ///< another thread, process or native library wrote it
 
   static Save read(JsonFields& fields);
 };
@@ -72,6 +74,13 @@ struct Notes {
   Snapshot snapshot{};
   /// Of the latest ones, complete or not. Any may be left if a node or the controller has died.
   std::vector<std::string> snapshot_paths{};
+
+  /// The script has succeeded, and has made no step since. Unset in the records of release 0.4.
+  std::optional<bool> is_completed{};
+  std::int64_t first_completed_step = 0;  ///< only a chain of batch jobs gets beyond it
+  bool has_resumed = false;               ///< some restart was right
+  int hang_limit_seconds = 0;             ///< as HangLimit has learned it
+  std::string earlier_run{};  ///< the label of kept files of the run that this one has replaced
 };
 
 nlohmann::ordered_json as_json(const Fingerprint& print);
@@ -87,12 +96,17 @@ struct History {
   std::vector<Save> saves;
   std::map<std::int64_t, Samples> samples{};  ///< of step 0, and of the latest steps that have any
   Notes notes{};
+  std::map<std::string, std::string> inputs{};  ///< digests, by name; see Repetition
 
   /// Adds a line of fingerprints.jsonl, unless it is damaged.
   void read(std::string_view line);
   void add(std::int64_t step, Sample sample);
   const Samples& samples_at(std::int64_t step) const;
   const Save* newest_complete_save(Save::Content least = Save::Content::weights) const;
+  /// Whether the script has written a checkpoint, or has at least taken its state after a step.
+  bool may_have_saved() const { return !saves.empty() || samples.size() > 1; }
+  /// Whether the weights were written after this step, and no save has an optimizer state.
+  bool has_only_export_of(std::int64_t step) const;
   /// Whether the script turned to a new optimizer in one of the steps in (`after`, `last`].
   bool begins_stage(std::int64_t after, std::int64_t last) const;
   /// How a repeated step differs from its first run: a sentence with the remedy for each subject.

@@ -6,6 +6,7 @@
 
 #include "teson/cluster/control/run_context.h"
 #include "teson/cluster/torchrun/history.h"
+#include "teson/cluster/torchrun/repetition.h"
 #include "teson/cluster/torchrun/supervisor.h"
 
 namespace teson::cluster::torchrun {
@@ -18,13 +19,17 @@ struct JobProgress {
   /// when this returns, unless the storage has stalled for some seconds.
   void record(const nlohmann::ordered_json& line, bool is_durable);
   void record_notes(bool is_durable);
+  /// The repeated command is other work. Moves the records aside, and forgets the history.
+  /// `label` and `began_ns` are those of the attempt, whose files belong to the new run.
+  void begin_new_run(const RunContext& run, const std::string& label, std::int64_t began_ns);
 
   RunJournal& journal;
   Reports reports;
   RecordFile file;
   bool has_failed_to_record = false;
   History history{};
-  bool was_completed = false;      ///< in the last session, and no step has been accepted since
+  /// From the start of a later session, until it is known whether that continues the run.
+  std::optional<Repetition> repetition{};
   std::set<std::int64_t> saved{};  ///< the steps of complete checkpoints since the last resume
   std::set<int> stepping{};        ///< the groups that have made a step, and still run
   std::set<int> members{};         ///< those of the present epoch

@@ -158,7 +158,7 @@ Result<void> run_keeper(const std::string& python) {
   if (!relay.order->controller.empty()) {
     TESON_TRY(host, net::Address::parse(relay.order->controller).and_then(net::own_host_towards));
   }
-  auto command = data::python_command("teson.torchrun.node", python);
+  auto command = data::python_command("teson.torchrun.node.loop", python);
   command.push_back(host);
   TESON_TRY(const pid_t node_pid, start_child(command, {.input = theirs.get()}));
   theirs.reset();

@@ -37,6 +37,7 @@ class Locator {
   std::optional<Comparison> compare_at(std::int64_t step) const;
   std::optional<std::int64_t> nearest_sampled_step() const;
   bool knows_layout() const;
+  std::deque<Fingerprint> steps_after(std::int64_t step, bool needs_same_state) const;
   Landing match(std::int64_t step, const std::optional<Comparison>& comparison) const;
   Landing mismatch(std::int64_t step, const Comparison& comparison) const;
   Landing without_optimizer(std::int64_t step) const;
@@ -65,6 +66,9 @@ Landing Locator::locate() const {
   auto step = whole ? whole : weights;
   if (!step || never_changed) step = nearest_sampled_step();
   if (step == 0) return from_the_start();
+  // With a learning rate that warms up from 0, the initial weights are also those of step 1.
+  if (!whole && loaded_.weights == steps_.front().before.weights && step < presumed_)
+    return from_the_start();
 
   const auto comparison = step ? compare_at(*step) : std::nullopt;
   const bool is_comparable = comparison && (weights || knows_layout());
@@ -122,16 +126,22 @@ Landing Locator::match(std::int64_t step, const std::optional<Comparison>& compa
   landing.is_rounded = comparison && comparison->has(rounded);
   if (landing.is_rounded) landing.text = "the state is that step's, but rounded to 16 bits";
   if (landing.has_idle_units) landing.text += "; an optimizer that is idle now is not checked";
-  // The first run of these steps is the one that no resume has disturbed.
+  landing.repeated = steps_after(step, /*needs_same_state=*/!landing.is_rounded);
+  return landing;
+}
+
+// The first run of these steps is the one that no resume has disturbed.
+std::deque<Fingerprint> Locator::steps_after(std::int64_t step, bool needs_same_state) const {
+  std::deque<Fingerprint> found;
   auto each = std::ranges::find_if(steps_, [&](const Fingerprint& print) {
-    return print.step - 1 == step && (print.before == loaded_ || landing.is_rounded);
+    return print.step - 1 == step && (print.before == loaded_ || !needs_same_state);
   });
   for (std::int64_t before = step; each != steps_.end() && each->step - 1 == before;
        ++each, ++before) {
-    if (landing.repeated.size() == History::steps_compared || each->layout != first_.layout) break;
-    landing.repeated.push_back(*each);
+    if (found.size() == History::steps_compared || each->layout != first_.layout) break;
+    found.push_back(*each);
   }
-  return landing;
+  return found;
 }
 
 Landing Locator::mismatch(std::int64_t step, const Comparison& comparison) const {
@@ -179,6 +189,7 @@ Landing Locator::without_optimizer(std::int64_t step) const {
                               loaded_.optimizer == 0
                                   ? "no optimizer state"
                                   : "not all of that step's optimizer state on every rank"),
+          .repeated = steps_after(step, /*needs_same_state=*/false),
           .is_unknown = was_saved};
 }
 

@@ -7,69 +7,78 @@
 #include "teson/base/enum_name.h"
 
 // The controller and python/teson/torchrun/ exchange JSON objects, one on each line. The field
-// "kind" names one of these enumerators, whose comments begin with the other fields. messages.py
-// repeats the names.
+// "kind" names one of these enumerators. python/teson/torchrun/messages.py has a class for each,
+// which declares the other fields and their types. A node refuses an order with other fields.
 namespace teson::cluster::torchrun {
 
 /// From a node, in the order of an attempt.
 enum class NodeReport : std::uint8_t {
   hello,
-  ready,        ///< ranks, address, port, node_rank: it answers `prepare`
-  output,       ///< text, error: for standard output, or standard error
-  warning,      ///< text: each is shown once
-  refused,      ///< text: the job cannot run there
-  chose,        ///< paths, has_earlier: the checkpoint that we hand to the script
+  ready,        ///< answers `prepare`
+  surveyed,     ///< answers `survey`
+  hooked,       ///< a Python has loaded our hooks
+  output,       ///< what the ranks print
+  notice,       ///< a warning, of which each text is shown once
+  refused,      ///< the job cannot run on this node
+  input,        ///< the digest of something on which the result depends
+  compared,     ///< a framework's settings differ from those of the earlier session
+  unprotected,  ///< a file of the earlier session is changed without being kept
+  chose,        ///< the checkpoint that we hand to a framework
   save_wanted,  ///< from the keeper, when another part of the controller asks for a checkpoint
-  signalled,    ///< signal: a process handles it, and has got it
-  stacks,       ///< texts: for the keeper, which answers `teson stacks`
-  failed,       ///< rank, cause, traceback: of a launched process
-  exited,       ///< clean, survives: a launched process is over, or has outlived SIGKILL
-  ended,        ///< all are over
-  tested,       ///< round, the fields of `test` for itself alone, and rate, fault or error
-  settled,      ///< it answers the last `settle`
+  signalled,    ///< a process that handles the signal has got it
+  stacks,       ///< for the keeper, which answers `teson stacks`
+  failed,       ///< a launched process has failed
+  exited,       ///< a launched process is over, or has outlived SIGKILL
+  ended,        ///< all launched processes are over
+  tested,       ///< answers `begin_tests` and `test`
+  settled,      ///< answers the last `settle`
 };
 
-/// From a rank, so each has a field "rank". A "step" counts from the start of its process.
+/// About a rank, so each has a field "rank". A "step" counts from the start of the rank's process.
 enum class RankReport : std::uint8_t {
-  joined,       ///< world_size, is_tentative (it has only imported torch): a process is this rank
-  left,         ///< that process has ended
-  step,         ///< a Fingerprint, and seconds, rate, scale, has_diverged, by, torchft_step
-  sample,       ///< step, is_of_snapshot, and a Sample
-  write,        ///< a Write: it is about to change files
-  written,      ///< step, and ends (a known writer is done) or name (this holds the weights)
-  moved,        ///< source, target: it renames a path, or deletes it if the target is empty
-  saved,        ///< step: its framework has finished a checkpoint
+  joined,       ///< a process is this rank
+  returned,     ///< its script has ended without an exception
+  left,         ///< the process has ended
+  step,         ///< read by Fingerprint::read
+  sample,       ///< read by Sample::read
+  write,        ///< read by Write::read: the rank is about to change files
+  written,      ///< a known writer is done, or a path is known to hold the weights
+  moved,        ///< the rank renames or deletes a path
+  saved,        ///< its framework has finished a checkpoint
   can_save,     ///< its framework saves on request
-  cannot_save,  ///< it no longer does
-  held,         ///< boundary: it answers `hold`
-  collectives,  ///< total, issued, stuck (Collectives::Stuck): it answers `poll`
-  stack,        ///< text: it answers `stacks`
+  cannot_save,  ///< its framework no longer does
+  held,         ///< answers `hold`
+  collectives,  ///< read by Collectives::read: answers `poll`
+  blocked,      ///< the rank does not answer `poll`, and neither computes nor waits for data
+  stack,        ///< answers `dump_stacks`
+  stage_began,  ///< a training loop that we make resume has been called
+  stage_ended,  ///< the loop has returned
 
-  snapshot_offered,  ///< folder, next_stall, obstacle: after the first step of a stage
-  snapshot_written,  ///< step, stage, stall, next_stall, seconds, bytes, free, error
-  snapshot_failed,   ///< text: the framework has raised, so other ranks may wait for this one
+  snapshot_offered,  ///< after the first step of a stage
+  snapshot_written,
+  snapshot_failed,  ///< the framework has raised, so other ranks may wait for this one
   snapshot_loaded,
-  snapshot_refused,   ///< text, is_final: it waits to be killed
+  snapshot_refused,   ///< the rank waits to be killed
   snapshots_removed,  ///< to make room for the script's own save
-  stage_ended,        ///< stage: a framework's training loop has returned
 };
 
 /// To a node. Those from `verdict` on go to its ranks.
 enum class Order : std::uint8_t {
-  prepare,    ///< options, nodes, session, instance, kept, and the fields of `settle`
-  start,      ///< see GroupSupervisor::start_ranks
-  signal,     ///< signal: for the processes that handle it
-  terminate,  ///< signal: for all, and SIGKILL after --shutdown-timeout
-  stacks,  ///< records: also read and save the flight recorders, which is safe only before a kill
-  begin_tests,  ///< round, is_live: start the checker, and test this node alone
-  test,         ///< round, address, port, backend, first_rank, world_size: with another node
+  prepare,      ///< put files back, and reserve a port
+  survey,       ///< to the first node: look for checkpoints, and for inputs that have changed
+  start,        ///< launch the ranks
+  signal,       ///< for the processes that handle the signal
+  terminate,    ///< a signal for all processes, and SIGKILL after --shutdown-timeout
+  dump_stacks,  ///< report where each rank is
+  begin_tests,  ///< start the checker, and test this node alone
+  test,         ///< test the link to another node
   end_tests,
-  settle,     ///< restore, discard: labels; snapshots: to remove; kills: all descendants; is_last
-  verdict,    ///< verdict: "right" or "doubtful"
-  may_write,  ///< rank: it answers a `write` that waits
+  settle,     ///< put back or discard kept files, and remove snapshots
+  verdict,    ///< on the resume
+  may_write,  ///< answers a `write` that waits
   poll,
   hold,     ///< name the next step boundary, and wait there
-  save_at,  ///< boundary, saves, snapshot: go on, and make a checkpoint or a snapshot there
+  save_at,  ///< go on, and make a checkpoint or a snapshot at that boundary
 };
 
 template <typename Kind>

@@ -6,7 +6,6 @@
 #include <numeric>
 #include <utility>
 
-#include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/cluster/torchrun/shared_job.h"
@@ -65,18 +64,28 @@ bool Nodes::on_ready(int node, JsonFields& message) {
                   .processes = message.whole<std::uint16_t>("ranks"),
                   .address = message.text("address"),
                   .port = message.whole<int>("port"),
-                  .rank = node};
-  return std::ssize(ready_) == job_.parts.groups.shards();
+                  .rank = node,
+                  .command = message.texts("command")};
+  if (const auto given = ready_[node].name.given_rank) commands_[*given] = ready_[node].command;
+  if (std::ssize(ready_) != job_.parts.groups.shards()) return false;
+  std::vector<NodeName> names;
+  names.reserve(ready_.size());
+  for (const auto& [each, ready] : ready_)
+    names.push_back(ready.name);
+  order_ = rank_nodes(names, std::exchange(ranked_, {}));
+  for (const int each : order_) {
+    ready_[each].rank = static_cast<int>(ranked_.size());
+    ranked_.push_back(names[each]);
+  }
+  return true;
 }
 
-void Nodes::on_chose(int node, const std::vector<std::string>& paths) {
-  if (!choices_.emplace(node, paths).second || choices_.size() < ready_.size()) return;
-  for (const auto& [other, found] : choices_) {
-    if (found == paths) continue;
-    return job_.parts.context.journal.warning(fmt::format(
-        "--resume finds {} on '{}', but {} on '{}'. Keep checkpoints where all nodes see them",
-        paths, host(node), found, host(other)));
-  }
+// Arguments may name a node's part of the data, so a spare gets those of the node that it replaces.
+std::vector<std::string> Nodes::command_of(const Ready& ready) const {
+  const job::Config& config = job_.parts.context.config;
+  if (ready.command.empty()) return config.script.command;
+  const bool is_spare = ready.name.given_rank >= config.cluster.workers();
+  return is_spare && commands_.contains(ready.rank) ? commands_.at(ready.rank) : ready.command;
 }
 
 int Nodes::processes() const {
@@ -87,18 +96,12 @@ int Nodes::processes() const {
 }
 
 void Nodes::start(nlohmann::ordered_json fields) {
-  std::vector<NodeName> names;
-  names.reserve(ready_.size());
-  for (const auto& [node, ready] : ready_)
-    names.push_back(ready.name);
-  const std::vector<int> order = rank_nodes(names, std::exchange(ranked_, {}));
-  fields["address"] = ready_[order.front()].address;
-  fields["port"] = ready_[order.front()].port;
+  fields["address"] = ready_[first()].address;
+  fields["port"] = ready_[first()].port;
   int first_rank = 0;
-  for (const int node : order) {
-    Ready& ready = ready_[node];
-    ready.rank = static_cast<int>(ranked_.size());
-    ranked_.push_back(ready.name);
+  for (const int node : order_) {
+    const Ready& ready = ready_[node];
+    fields["command"] = command_of(ready);
     fields["node"] = ready.rank;
     fields["first_rank"] = std::exchange(first_rank, first_rank + ready.processes);
     tell(node, Order::start, fields);

@@ -34,17 +34,14 @@ class Nodes {
   std::string host(int node) const;
   int node_rank(int node) const { return ready_.contains(node) ? ready_.at(node).rank : node; }
 
-  void begin_attempt() {
-    ready_.clear();
-    choices_.clear();
-  }
-  /// Returns whether all are ready.
+  int first() const { return order_.front(); }
+
+  void begin_attempt() { ready_.clear(); }
+  /// Returns whether all are ready, and then ranks them.
   bool on_ready(int node, JsonFields& message);
-  /// Warns if the checkpoints that a node finds for --resume are not those of the others.
-  void on_chose(int node, const std::vector<std::string>& paths);
   /// That the nodes launch in all.
   int processes() const;
-  /// Ranks the nodes, and sends each the order `start` with its place added to `fields`.
+  /// Sends each node the order `start`, with its place and its command added to `fields`.
   void start(nlohmann::ordered_json fields);
 
  private:
@@ -54,14 +51,17 @@ class Nodes {
     std::string address;
     int port = 0;
     int rank = 0;
+    std::vector<std::string> command{};  ///< of its launcher, if it has one
   };
+  std::vector<std::string> command_of(const Ready& ready) const;
   void send(int node, const std::string& line) const;
 
   SharedJob& job_;
   const int replica_;
   std::map<int, Ready> ready_;
-  std::map<int, std::vector<std::string>> choices_;  ///< the first of each node
-  std::vector<NodeName> ranked_;                     ///< at the last start
+  std::map<int, std::vector<std::string>> commands_;  ///< by --node-rank
+  std::vector<int> order_;                            ///< the nodes by their node ranks
+  std::vector<NodeName> ranked_;                      ///< at the last start
 };
 
 }  // namespace teson::cluster::torchrun

@@ -32,8 +32,13 @@ std::span<const Option> options() {
       {"check", "", nullptr, "",
        "Restart once, just after the first checkpoint, and train on only if nothing differs"},
       {"hang-timeout", "auto", "auto|[0-9]{1,9}", "seconds, or auto",
-       "Restart after so many seconds without a step or a collective. auto ends only hangs within "
-       "a step, and 0 leaves all to the script's own timeout"},
+       "Restart after so many seconds without a step or a collective. auto ends only a deadlock "
+       "within a step, in a job that is known to resume. 0 leaves all to the script's own timeout"},
+      {"same-run", "", nullptr, "",
+       "Continue the earlier run of this command, whatever has changed since"},
+      {"protect-files", "auto", "auto|always", "auto or always",
+       "auto protects checkpoints only in ways that the script cannot notice. always also uses "
+       "hidden folders on their file system, if the run folder is on another one"},
       {"snapshots", "auto", "auto|off|[0-9]{1,9}", "seconds, auto or off",
        "Seconds between hidden saves of a Trainer or torchtitan. auto follows their stall and the "
        "failure rate"},

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <chrono>
 #include <cstdint>
 #include <deque>
@@ -18,7 +19,11 @@ class HangLimit {
   enum class Hang : std::uint8_t { none, by_option, at_start, within_step };
 
   /// `given`: --hang-timeout, of which zero means never. Unset: only within a step.
-  explicit HangLimit(std::optional<Duration> given) : given_(given) {}
+  /// `learned`: the `step_limit` of an earlier session.
+  explicit HangLimit(std::optional<Duration> given, Duration learned = {})
+      : given_(given), step_limit_(std::max<Duration>(learned, std::chrono::minutes(2))) {}
+
+  Duration step_limit() const { return step_limit_; }
 
   void on_first_step(Duration since_start, double step_seconds);
   /// For a restart that has yet to make a step, and may be loading or compiling.
@@ -31,7 +36,7 @@ class HangLimit {
 
   const std::optional<Duration> given_;
   std::optional<Duration> start_limit_;
-  Duration step_limit_ = std::chrono::minutes(2);
+  Duration step_limit_;
   std::int64_t step_ = 0;
   int factor_ = 1;  ///< of that limit, until the job gets past that step
 };

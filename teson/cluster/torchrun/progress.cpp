@@ -70,6 +70,14 @@ void Progress::on_write(Write write) {
   saves_.on_write(count, write);
 }
 
+void Progress::on_input(const std::string& name, const std::string& digest) {
+  if (!first_) {
+    held_inputs_[name] = digest;
+  } else if (std::exchange(history_.inputs[name], digest) != digest) {
+    job_.record({{"input", name}, {"digest", digest}}, /*is_durable=*/false);
+  }
+}
+
 void Progress::on_sample(std::int64_t count, Sample sample) {
   if (base_) {
     const std::int64_t step = *base_ + count;
@@ -78,7 +86,7 @@ void Progress::on_sample(std::int64_t count, Sample sample) {
     job_.record(as_json(sample, step), /*is_durable=*/false);
     return history_.add(step, std::move(sample));
   }
-  if (sample.is_saved) held_samples_.emplace(count, sample);
+  held_samples_.emplace(count, sample);
   check_.on_sample(count, std::move(sample));
 }
 
@@ -101,9 +109,15 @@ void Progress::on_step(int rank, std::int64_t count, JsonFields& message) {
   if (!step.torchft_step) check_.on_step(count, ranks);
 }
 
+bool Progress::awaits_output_folder() const {
+  return job_.repetition && history_.newest_complete_save() != nullptr &&
+         (check_.starts_over() || !job_.repetition->changes.empty());
+}
+
 bool Progress::is_verdict_due() const {
   if (held_.front().torchft_step || check_.is_settled()) return true;
-  return now() > held_.front().ended + verdict_wait_max && !check_.repeats_stage();
+  return now() > held_.front().ended + verdict_wait_max && !check_.repeats_stage() &&
+         !awaits_output_folder();
 }
 
 Landing Progress::landing() const {
@@ -111,18 +125,31 @@ Landing Progress::landing() const {
   return torchft_step ? locate_torchft(history_, *torchft_step - 1) : check_.landing();
 }
 
+Repetition::Start Progress::start() const {
+  const auto& steps = history_.steps;
+  const Fingerprint& first = held_.front().print;
+  bool repeats = first.before == steps.front().before;
+  for (std::size_t index = 0; repeats && index < std::min(held_.size(), steps.size()); ++index) {
+    if (std::cmp_not_equal(steps[index].step, index + 1)) break;  // the run was restarted here
+    repeats = history_.compare(steps[index], held_[index].print).empty();
+  }
+  return {.landing = landing(),
+          .repeats_first_steps = repeats,
+          .has_optimizer_state = first.before.optimizer != 0};
+}
+
 void Progress::accept(const Landing& landing) {
   std::erase_if(held_, [this](const Step& step) { return step.count <= check_.steps_before(); });
   base_ = landing.step - check_.steps_before();
   repeated_ = landing.repeated;
-  job_.was_completed = false;
+  const bool is_new_run = history_.steps.empty();
   // A group that joins others holds them up until its verdict, so they are not ahead of it.
-  if (!history_.steps.empty() && (!has_peers() || landing.step + 1 < history_.steps.back().step))
+  if (!is_new_run && (!has_peers() || landing.step + 1 < history_.steps.back().step))
     announce(landing, held_.front().began());
   for (const Step& step : std::exchange(held_, {}))
     commit(step);
   for (auto& [count, sample] : std::exchange(held_samples_, {}))
-    on_sample(count, std::move(sample));
+    if (sample.is_saved || is_new_run) on_sample(count, std::move(sample));
 }
 
 void Progress::commit(Step step) {
@@ -143,6 +170,8 @@ void Progress::commit(Step step) {
   }
   if (!first_) {
     first_ = print;
+    for (const auto& [name, digest] : std::exchange(held_inputs_, {}))
+      on_input(name, digest);
     job_.stepping.insert(replica_);
     if (!steps.empty() && print.layout != steps.back().layout && repeated_.empty())
       run_.journal.warning(fmt::format(

@@ -25,17 +25,22 @@ class Progress {
   /// It takes joined, step, sample, written, moved and saved, and ignores the others.
   void on_report(int rank, RankReport kind, JsonFields& message);
   void on_write(Write write);
+  /// An input goes on record with the first step, since until then the result is the earlier one.
+  void on_input(const std::string& name, const std::string& digest);
   /// All ranks have exited by themselves, so what they wrote is complete.
   void on_clean_exit(OpenSaves::Exit exit) { saves_.complete(count_, world_size_, exit); }
   void end() { job_.stepping.erase(replica_); }
   OpenSaves& saves() { return saves_; }
 
   bool awaits_verdict() const { return !base_; }
-  /// Whether there are steps to judge, which the next three need.
+  /// Whether there are steps to judge, which the next four need.
   bool can_judge() const { return !held_.empty(); }
   bool is_verdict_due() const;
-  bool is_verdict_due_before(const Write& write) const { return check_.is_due_before(write); }
+  bool is_verdict_due_before(const Write& write) const {
+    return check_.is_due_before(write, awaits_output_folder());
+  }
   Landing landing() const;
+  Repetition::Start start() const;
   void accept(const Landing& landing);
   /// Whether this attempt alone has made more steps than the run had.
   bool has_overtaken() const {
@@ -68,6 +73,8 @@ class Progress {
     Instant began() const;
   };
 
+  /// Whether only its first save can tell if a repeated command is other work.
+  bool awaits_output_folder() const;
   void on_step(int rank, std::int64_t count, JsonFields& message);
   void on_sample(std::int64_t count, Sample sample);
   void commit(Step step);
@@ -88,6 +95,7 @@ class Progress {
   ResumeCheck check_;
   std::vector<Step> held_;
   std::multimap<std::int64_t, Sample> held_samples_;
+  std::map<std::string, std::string> held_inputs_;
   std::optional<Fingerprint> first_;  ///< that was committed
   double last_step_seconds_ = 0;
   int steps_without_change_ = 0;

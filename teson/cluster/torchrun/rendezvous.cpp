@@ -1,14 +1,17 @@
 #include "teson/cluster/torchrun/rendezvous.h"
 
 #include <chrono>
+#include <cstdlib>
 #include <memory>
 #include <string>
 #include <thread>
 
 #include <fmt/format.h>
 #include <netdb.h>
+#include <nlohmann/json.hpp>
 #include <sys/socket.h>
 
+#include "teson/base/json.h"
 #include "teson/base/parse_number.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/torchrun/options.h"
@@ -69,9 +72,11 @@ Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config) {
   if (!is_named || is_alone || option(config, "standalone") == "1") return std::nullopt;
   const bool is_static = option(config, "rdzv-backend") == "static";
   TESON_TRY(const net::Address endpoint, endpoint_of(config, is_static));
-  if (is_static && parse_number<int>(node_rank).value_or(0) != 0) return Rendezvous{endpoint};
+  const std::string name =
+      endpoint.to_string() + ' ' + (is_static ? "" : option(config, "rdzv-id"));
+  if (is_static && parse_number<int>(node_rank).value_or(0) != 0) return Rendezvous{endpoint, name};
   TESON_TRY(Fd claim, claim_endpoint(endpoint));
-  if (!claim && (!is_static || node_rank.empty())) return Rendezvous{endpoint};
+  if (!claim && (!is_static || node_rank.empty())) return Rendezvous{endpoint, name};
   // The endpoint may be a service's address, and /etc/hosts may map a host's own name to loopback.
   TESON_TRY(std::string host, net::own_host_towards(endpoint));
   if (!endpoint.is_loopback() && (host.starts_with("127.") || host == "::1")) {
@@ -81,7 +86,16 @@ Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config) {
     host = endpoint.host();
   }
   TESON_TRY(const net::Address own, net::Address::tcp(host, endpoint.port()));
-  return Rendezvous{own, true, std::move(claim)};
+  return Rendezvous{own, name, true, std::move(claim)};
+}
+
+void export_to_node(const job::Config& config) {
+  nlohmann::ordered_json own{{"command", config.script.command}};
+  for (const char* const name :
+       {"node-rank", "rdzv-id", "nproc-per-node", "module", "no-python", "run-path", "role",
+        "log-dir", "redirects", "tee", "local-ranks-filter"})
+    own["options"][name] = option(config, name);
+  ::setenv("TESON_LAUNCHER", dump_json(own).c_str(), 1);
 }
 
 }  // namespace teson::cluster::torchrun

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <optional>
+#include <string>
 
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
@@ -12,11 +13,16 @@ namespace teson::cluster::torchrun {
 /// This launcher's part in a job that has one on each node, as under srun or Kubeflow.
 struct Rendezvous {
   net::Address address;  ///< of the controller
+  std::string endpoint;  ///< as the options give it, and for c10d also --rdzv-id
   bool is_controller = false;
   Fd claim{};  ///< keeps other launchers on this machine from becoming the controller
 };
 
 /// Follows torchrun's rules for who hosts the rendezvous. Nothing: the options name none.
 Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config);
+
+/// Sets TESON_LAUNCHER to this launcher's own command and options, which may differ from the
+/// controller's. Its node inherits the variable (python/teson/torchrun/node/launcher.py).
+void export_to_node(const job::Config& config);
 
 }  // namespace teson::cluster::torchrun

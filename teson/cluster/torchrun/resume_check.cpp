@@ -82,17 +82,17 @@ bool ResumeCheck::repeats_stage() const {
          history_.begins_stage(position(), saved->step + 1);
 }
 
-bool ResumeCheck::is_due_before(const Write& write) const {
+bool ResumeCheck::is_due_before(const Write& write, bool needs_paths) const {
   bool has_saved_here = false;
   for (const Save& save : history_.saves) {
     if (!save.is_complete) continue;
     if (save.step > position() && is_within(write.replaces, save.name)) return true;
-    has_saved_here |= save.step == position();
+    has_saved_here |= save.step == position() && (save.is_in_background || !needs_paths);
   }
   // Native code may write without a further report, so then the export must do.
-  const bool saves =
-      write.save.content != Save::Content::unknown &&
-      (!write.save.paths.empty() || has_saved_here || landing_.kind == Landing::Kind::wrong_state);
+  const bool is_wrong = landing_.kind == Landing::Kind::wrong_state && !needs_paths;
+  const bool saves = write.save.content != Save::Content::unknown &&
+                     (!write.save.paths.empty() || has_saved_here || is_wrong);
   return saves && !repeats_stage();
 }
 

@@ -29,7 +29,9 @@ class ResumeCheck {
   bool is_settled() const;
   /// Whether the newest checkpoint belongs to a later stage, which may load it only then.
   bool repeats_stage() const;
-  bool is_due_before(const Write& write) const;
+  bool starts_over() const { return landing_.step == 0; }
+  /// `needs_paths`: the verdict depends on where the script saves.
+  bool is_due_before(const Write& write, bool needs_paths = false) const;
 
  private:
   Landing locate_after(std::int64_t count, const std::map<int, Fingerprint>& ranks) const;

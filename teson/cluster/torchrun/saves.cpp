@@ -19,8 +19,7 @@ Write Write::read(JsonFields& fields) {
           .kept = fields.text("kept"),
           .replaces = fields.optional_text("replaces"),
           .begins = fields.flag("begins"),
-          .waits = fields.flag("waits"),
-          .is_in_background = fields.flag("background")};
+          .waits = fields.flag("waits")};
 }
 
 bool is_within(std::string_view path, std::string_view place) {
@@ -34,7 +33,7 @@ void OpenSaves::on_write(std::int64_t count, const Write& write) {
     history.notes.unfinished.push_back(write.kept);
     job_.record_notes(/*is_durable=*/false);
   }
-  open.is_in_background |= write.is_in_background;
+  open.is_in_background |= write.save.is_in_background;
   bool is_news = write.begins && ++open.writes == 1;
   if (!open.index) {
     if (write.save.paths.empty()) return;

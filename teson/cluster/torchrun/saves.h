@@ -24,7 +24,6 @@ struct Write {
   std::string replaces{};  ///< a path that exists, or empty
   bool begins = false;     ///< a known writer, which will report its end
   bool waits = false;      ///< for `may_write`
-  bool is_in_background = false;
 
   static Write read(JsonFields& fields);
 };

@@ -39,6 +39,8 @@ class Snapshots {
   bool on_failed_start(bool may_be_from_loading);
   /// Takes no more in this session, and removes the one that there is.
   void give_up(const std::string& why);
+  /// Removes the one that there is.
+  void drop();
   /// The folders that the nodes are to remove.
   std::vector<std::string> take_obsolete() { return std::exchange(obsolete_, {}); }
 
@@ -76,7 +78,6 @@ class Snapshots {
   void drop_if_superseded();
   /// One record names the `successor`, so that the run has one of the two whenever it dies.
   void replace_by(const Snapshot& successor);
-  void drop();
   void give_way(const std::string& why);
   void reject(const std::string& why, bool is_final);
   void count_failure(const std::string& why);

@@ -85,8 +85,10 @@ std::optional<std::string> Stalls::judge(std::int64_t steps) {
   const std::set<int> late = holding_up(answers);
   const int ticks = std::exchange(ticks_, 0);
   is_well_ = has_moved && late.empty();
+  // A rank is also silent while it holds the GIL, as for a slow read or save.
+  const bool are_silent_ones_idle = std::ranges::includes(std::exchange(blocked_, {}), silent);
   if (!has_moved && are_stuck(answers)) {
-    stuck_ticks_ += ticks;
+    if (are_silent_ones_idle) stuck_ticks_ += ticks;
   } else if (has_moved || !answers.empty()) {
     longest_stuck_ = std::max(longest_stuck_, stuck());
     stuck_ticks_ = 0;

@@ -14,7 +14,7 @@ namespace teson::cluster::torchrun {
 
 /// A rank's answer to a poll.
 struct Collectives {
-  /// Where it has stayed since the last poll, in one function.
+  /// Where the rank has stayed since the last poll, without computing or waiting for data.
   enum class Stuck : std::uint8_t {
     no,
     in_step,  ///< after a forward pass for training, which need not lead to an update
@@ -38,6 +38,8 @@ class Stalls {
   static constexpr Duration lasting_min = std::chrono::seconds(10);
 
   void on_answer(int rank, Collectives answer) { answers_[rank] = std::move(answer); }
+  /// The rank does not answer this poll, and its node finds it idle.
+  void on_blocked(int rank) { blocked_.insert(rank); }
   void on_exit(int rank);
   /// Returns whether the next poll is due. They are rarer while all is well, and in large jobs.
   bool tick();
@@ -46,7 +48,7 @@ class Stalls {
 
   /// The time without a step or a collective.
   Duration stalled() const { return idle_ticks_ * tick_interval; }
-  /// The part of it in which all ranks that answer were within a step, and the longest that ended.
+  /// The part of it in which all ranks were stuck within a step, and the longest that ended.
   Duration stuck() const { return stuck_ticks_ * tick_interval; }
   Duration longest_stuck() const { return longest_stuck_; }
   /// Of the present stall; empty while the job moves.
@@ -65,6 +67,7 @@ class Stalls {
   std::optional<std::string> find_straggler(const std::set<int>& late);
 
   std::map<int, Collectives> answers_;
+  std::set<int> blocked_;
   std::map<int, Rank> ranks_;
   std::int64_t steps_ = 0;
   int ticks_ = 0;  ///< since the last poll

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 import torch
@@ -25,7 +26,10 @@ def die_once():
 
 class Kill(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
-        if state.global_step == 14 and "late" not in words:
+        if state.global_step == 14 and "deadlock" in words:
+            if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and args.process_index == 1:
+                net.register_forward_hook(lambda *_: threading.Event().wait())
+        elif state.global_step == 14 and "late" not in words:
             die_once()
 
 
@@ -35,7 +39,8 @@ def train(folder, steps, saves=True):
         use_cpu=True,
         max_steps=steps,
         learning_rate=float(os.environ.get("RATE", 0.01)),
-        lr_scheduler_type="constant",
+        lr_scheduler_type="linear" if "only_model" in words else "constant",
+        save_only_model="only_model" in words,
         optim="adafactor" if "adafactor" in words else "adamw_torch",
         save_strategy="steps" if saves else "no",
         save_steps=10,
@@ -43,7 +48,7 @@ def train(folder, steps, saves=True):
         report_to=[],
         disable_tqdm=True,
     )
-    Trainer(net, arguments, train_dataset=rows, callbacks=[Kill]).train()
+    Trainer(net, arguments, train_dataset=rows, callbacks=[Kill]).train(os.environ.get("FROM"))
 
 
 torch.manual_seed(0)
@@ -53,6 +58,6 @@ if "folds" in words:  # The second one overwrites the checkpoints of the first.
     train("out/main", 10)
 if "two" in words:
     train("out/first", 5, saves="saved" in words)
-train(f"out/{os.getpid() if 'stamped' in words else 'main'}", 22)
+train(f"out/{os.getpid() if 'stamped' in words else os.environ.get('OUT', 'main')}", 22)
 die_once()
 Path("result").write_text(str(net.weight.tolist()))

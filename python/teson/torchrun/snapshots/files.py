@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from teson.common.replacing import replacing
+from teson.torchrun.mounts import mount_of
 
 MEMORY = Path("/dev/shm")
 _CHUNK_BYTES = 4 << 20
@@ -22,12 +23,15 @@ def staging_prefix(kept: str) -> str:
     return f"teson-snapshot-{zlib.crc32(os.fsencode(kept)):08x}-"
 
 
-def choose_folder(run: Path, output: Path) -> Path | None:
+def choose_folder(run: Path, output: Path, may_leave_run: bool) -> Path | None:
     """On the file system of the script's checkpoints, but not among them: many scripts upload that
     folder, or refuse to start if it holds anything else."""
     output = output.resolve()
     present = next(each for each in (output, *output.parents) if each.exists())
-    for folder in (run / "snapshots", output.parent / ".teson-snapshots"):
+    folders = [run / "snapshots"] if mount_of(run) == mount_of(output) else []
+    if may_leave_run:
+        folders += [run / "snapshots", output.parent / ".teson-snapshots"]
+    for folder in folders:
         is_writable = os.access(folder.parent, os.W_OK)
         if is_writable and folder.parent.stat().st_dev == present.stat().st_dev:
             return folder

@@ -12,10 +12,10 @@ from collections import deque
 from pathlib import Path
 from typing import Any, Callable
 
-from teson.common.file_events import muted
-from teson.torchrun import sampling
+from teson.common.file_events import is_muted, muted
+from teson.torchrun import messages, sampling
 from teson.torchrun.link import Claim, Link
-from teson.torchrun.messages import Message, RankReport, Verdict
+from teson.torchrun.messages import Verdict
 from teson.torchrun.snapshots import files
 from teson.torchrun.steps import Steps
 
@@ -37,8 +37,8 @@ class Snapshots:
         self._loaded: Path | None = None
         self._folders: deque[Path] = deque(maxlen=4)  # of those that may still exist
         self._older_file = ""  # of the script's own checkpoints, which it has opened
-        if snapshot := link.job["snapshot"]:
-            saves = (each for each in link.job["saves"] if each["stage"] == snapshot["stage"])
+        if snapshot := link.job.snapshot:
+            saves = (each for each in link.job.past["saves"] if each["stage"] == snapshot["stage"])
             self._older = tuple(f"{path}/" for save in saves for path in save["paths"])
             sys.addaudithook(self._notice_older_file)
 
@@ -47,32 +47,35 @@ class Snapshots:
         return self._saving_thread is threading.current_thread()
 
     def find(self, stage: int) -> Path | None:
-        """The folder to resume from. If it is unfit, the controller restarts the job without it."""
+        """The folder that this stage can resume from."""
         link = self._link
-        snapshot = link.job["snapshot"]
+        snapshot = link.job.snapshot
         if not snapshot or snapshot["stage"] != stage or link.verdict != Verdict.PENDING:
             return None
-        if self._steps.count:
-            return None
+        return None if self._steps.count else Path(snapshot["path"])
+
+    def verify(self) -> None:
+        """Before that folder is loaded. If it is unfit, the job restarts without it."""
+        link = self._link
+        assert link.job.snapshot
         link.join(Claim.TRAINS)
-        self._loaded = Path(snapshot["path"])
+        self._loaded = Path(link.job.snapshot["path"])
         self._folders.append(self._loaded)
         self._refuse_mixture()
         try:
             files.verify_part(self._loaded, link.rank)
         except (OSError, ValueError, KeyError) as error:
             self.refuse(str(error))
-        link.send(RankReport.SNAPSHOT_LOADED)
-        return self._loaded
+        link.send(messages.SnapshotLoaded())
 
     def refuse(self, why: str, is_final: bool = False) -> None:
         """The controller restarts the job from the script's own checkpoint."""
-        self._end_attempt(RankReport.SNAPSHOT_REFUSED, text=why, is_final=is_final)
+        self._end_attempt(messages.SnapshotRefused(text=why, is_final=is_final))
 
     def make_room(self) -> None:
         """The script's own save has met a full disk or a quota, which nothing shows in advance."""
         files.remove(self._folders)
-        self._link.send(RankReport.SNAPSHOTS_REMOVED)
+        self._link.send(messages.SnapshotsRemoved())
 
     def offer(
         self, stage: int, output: str, is_sharded: bool, find_obstacle: Callable[[], str]
@@ -82,7 +85,9 @@ class Snapshots:
             return
         self._offered_stage = stage
         self._output = os.path.abspath(output)
-        folder = files.choose_folder(Path(self._link.job["kept"]).parent, Path(output))
+        job = self._link.job
+        is_asked = job.options["snapshots"] != "auto" or job.options["protect-files"] == "always"
+        folder = files.choose_folder(Path(job.kept).parent, Path(output), may_leave_run=is_asked)
         shards = sampling.local_shards(self._steps.parameters())
         size = _BYTES_PER_PARAMETER * sum(each.numel() for each in shards)
         parts = self._link.world_size if is_sharded else 1
@@ -92,11 +97,12 @@ class Snapshots:
         elif shutil.disk_usage(folder.parent).free < 4 * size * parts:
             obstacle = f"the disk of '{folder}' is nearly full"
         self._link.send(
-            RankReport.SNAPSHOT_OFFERED,
-            stage=stage,
-            folder=str(folder),
-            next_stall=size / _STORAGE_BYTES_PER_SECOND,
-            obstacle=obstacle,
+            messages.SnapshotOffered(
+                stage=stage,
+                folder=str(folder),
+                next_stall=size / _STORAGE_BYTES_PER_SECOND,
+                obstacle=obstacle,
+            )
         )
 
     @muted()
@@ -108,7 +114,7 @@ class Snapshots:
             return
         link.due_snapshot = None
         if order["stage"] != stage:
-            return link.send(RankReport.SNAPSHOT_WRITTEN, error="its training has ended")
+            return link.send(messages.SnapshotWritten(error="its training has ended"))
         began = time.monotonic()
         self._folders.append(Path(order["path"]))
         link.guarded(self._steps.sample_all, True)
@@ -118,7 +124,7 @@ class Snapshots:
             room = files.free_memory() / 2
             place = files.MEMORY if 0 < order["node_bytes"] < room else Path(order["path"])
             place.mkdir(parents=True, exist_ok=True)
-            prefix = files.staging_prefix(link.job["kept"])
+            prefix = files.staging_prefix(link.job.kept)
             staged = Path(tempfile.mkdtemp(prefix=prefix, dir=place))
             save(staged)
             part = files.Part(staged)
@@ -126,31 +132,38 @@ class Snapshots:
             raise
         except BaseException as error:  # as torch.distributed.checkpoint raises
             time.sleep(_PEER_LOSS_SECONDS)
-            self._end_attempt(RankReport.SNAPSHOT_FAILED, text=f"saving one raised {error!r}")
+            self._end_attempt(messages.SnapshotFailed(text=f"saving one raised {error!r}"))
         finally:
             self._saving_thread = None
         stall = time.monotonic() - began
-        report = {"step": self._steps.count, "stage": stage, "stall": stall, "next_stall": stall}
+        report = messages.SnapshotWritten(self._steps.count, stage, stall, next_stall=stall)
         if not order["node_bytes"] and part.size < room:
-            report["next_stall"] = min(stall, part.size / _MEMORY_BYTES_PER_SECOND)
+            report.next_stall = min(stall, part.size / _MEMORY_BYTES_PER_SECOND)
         elif place != files.MEMORY and part.size:
             link.warn(f"snapshots stall training for longer, since {files.MEMORY} lacks room")
         threading.Thread(target=self._store, args=(part, order, report, began), daemon=True).start()
 
     @muted()
-    def _store(self, part: files.Part, order: Message, report: Message, began: float) -> None:
+    def _store(
+        self,
+        part: files.Part,
+        order: messages.SnapshotOrder,
+        report: messages.SnapshotWritten,
+        began: float,
+    ) -> None:
         # A user who deletes these wants to go back.
         needs = list(filter(os.path.exists, (self._output, order["after"])))
         try:
             part.store(Path(order["path"]), self._link.rank, needs)
-            report |= {"free": shutil.disk_usage(order["path"]).free, "error": ""}
+            report.free = shutil.disk_usage(order["path"]).free
         except OSError as error:
-            report |= {"free": 0, "error": str(error)}
-        seconds = time.monotonic() - began
-        self._link.send(RankReport.SNAPSHOT_WRITTEN, seconds=seconds, bytes=part.size, **report)
+            report.error = str(error)
+        report.seconds = time.monotonic() - began
+        report.bytes = part.size
+        self._link.send(report)
 
     def _notice_older_file(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open" or self._steps.count or self._link.is_forked:
+        if event != "open" or self._steps.count or self._link.is_detached or is_muted():
             return
         if isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
             return
@@ -164,7 +177,7 @@ class Snapshots:
             text = f"the script also reads '{self._older_file}', which is of an earlier step"
             self.refuse(text, is_final=True)
 
-    def _end_attempt(self, kind: RankReport, **fields: object) -> None:
+    def _end_attempt(self, report: messages.RankReport) -> None:
         """It does not return, since the script could catch an exception and go on."""
-        self._link.send(kind, **fields)
+        self._link.send(report)
         threading.Event().wait()

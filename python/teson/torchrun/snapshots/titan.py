@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import functools
 from pathlib import Path
 from typing import Any
 
+from teson.common.dependency import Original
+from teson.torchrun import patches
+from teson.torchrun.repetition import Work, is_other_work
 from teson.torchrun.saves import Saves
 
 
-def adapt(saves: Saves, manager: Any) -> None:
-    plain_load = manager.load
-    plain_save = manager.save
+def adapt(saves: Saves, manager: str) -> None:
+    """`manager`: the class, as "module:name"."""
     snapshots = saves.snapshots
     obstacle = ""
 
-    @functools.wraps(plain_load)
-    def load(self: Any, step: int = -1) -> Any:
+    @patches.TITAN.wrap(f"{manager}.load")
+    def load(plain_load: Original, self: Any, step: int = -1) -> Any:
         nonlocal obstacle
         if step != -1 or getattr(self, "exclude_from_loading", None):
             obstacle = "load_step or exclude_from_loading is set"
@@ -24,9 +25,14 @@ def adapt(saves: Saves, manager: Any) -> None:
             obstacle = f"{type(self).__name__} does not use torch.distributed.checkpoint"
         elif self.async_mode != "disabled":
             obstacle = "torchtitan's own checkpoints are asynchronous"
-        snapshot = None if obstacle else snapshots.find(saves.stage)
+        output = str(getattr(self, "folder", ""))  # It has none if checkpoints are disabled.
+        named = "" if step == -1 else f"step-{step}"
+        work = Work({}, output, checkpoint=named, resumes_by_itself=not named)
+        is_other = is_other_work(saves.link, saves.stage, work)
+        snapshot = None if obstacle or is_other else snapshots.find(saves.stage)
         if snapshot is None:
             return plain_load(self, step)
+        snapshots.verify()
         if self._find_load_step() > self._find_load_step(str(snapshot)):
             snapshots.refuse("the job has saved a later step meanwhile")
         folder = self.folder
@@ -36,8 +42,8 @@ def adapt(saves: Saves, manager: Any) -> None:
         finally:
             self.folder = folder
 
-    @functools.wraps(plain_save)
-    def save(self: Any, curr_step: int, *args: Any, **keywords: Any) -> Any:
+    @patches.TITAN.wrap(f"{manager}.save")
+    def save(plain_save: Original, self: Any, curr_step: int, *args: Any, **keywords: Any) -> Any:
         def write(folder: Path) -> None:
             from torch.distributed.checkpoint import state_dict_saver
 
@@ -52,6 +58,3 @@ def adapt(saves: Saves, manager: Any) -> None:
         if not self._should_save(curr_step, *args, **keywords):
             snapshots.take_if_due(saves.stage, write)
         return result
-
-    manager.load = load
-    manager.save = save

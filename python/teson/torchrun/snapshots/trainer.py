@@ -7,7 +7,8 @@ import functools
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from teson.torchrun import sampling
+from teson.common.dependency import Original
+from teson.torchrun import patches, sampling
 from teson.torchrun.saves import Saves
 
 if TYPE_CHECKING:
@@ -55,24 +56,21 @@ def _find_obstacle(trainer: Trainer) -> str:
 
 
 def _save(trainer: Trainer, folder: Path) -> None:
-    from unittest import mock
-
     from transformers import Trainer
 
     callbacks = copy.deepcopy(getattr(trainer.state, "stateful_callbacks", None))
     # With its own strategy, the Trainer might take this for its best checkpoint.
-    arguments = mock.patch.multiple(trainer.args, save_strategy="no", push_to_hub=False)
-    with arguments, mock.patch.object(trainer, "_get_output_dir", lambda trial: str(folder)):
+    arguments = patches.TRAINER.overriding(trainer.args, save_strategy="no", push_to_hub=False)
+    with arguments, patches.TRAINER.overriding(trainer, _get_output_dir=lambda trial: str(folder)):
         Trainer._save_checkpoint(trainer, trainer.model_wrapped, None)
     trainer.state.stateful_callbacks = callbacks
 
 
-def adapt(saves: Saves, module: Any) -> None:
-    plain = module.Trainer._maybe_log_save_evaluate
+def adapt(saves: Saves) -> None:
     snapshots = saves.snapshots
 
-    @functools.wraps(plain)
-    def after_step(self: Any, *args: Any, **keywords: Any) -> Any:
+    @patches.TRAINER.wrap("transformers.trainer:Trainer._maybe_log_save_evaluate")
+    def after_step(plain: Original, self: Any, *args: Any, **keywords: Any) -> Any:
         saves_itself = self.control.should_save
         result = plain(self, *args, **keywords)
         obstacle = functools.partial(_find_obstacle, self)
@@ -84,5 +82,3 @@ def adapt(saves: Saves, module: Any) -> None:
         if not (saves_itself or ends_epoch or self.control.should_training_stop):
             snapshots.take_if_due(saves.stage, functools.partial(_save, self))
         return result
-
-    module.Trainer._maybe_log_save_evaluate = after_step

@@ -18,31 +18,37 @@ import socket
 import subprocess
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from teson.torchrun import messages
 from teson.torchrun.channel import NODE_VARIABLE, STACK_SIGNAL, Channel, pid_of_peer
-from teson.torchrun.contract import Contract
 from teson.torchrun.link import Claim
-from teson.torchrun.messages import Local, Message, NodeReport, Order
-from teson.torchrun.output import Output
+from teson.torchrun.messages import Stuck
+from teson.torchrun.node.activity import Activity, Doing
+from teson.torchrun.node.contract import Contract
+from teson.torchrun.node.launcher import Launcher
+from teson.torchrun.node.output import Output
+from teson.torchrun.node.storage import Storage
 
 # After an uncaught exception, a rank may hang in NCCL's or a data loader's cleanup.
 _CLEANUP_SECONDS = 10
-_RANK_MARK = "rank"
+# A healthy process needs half a minute to release some hundred gigabytes of pinned memory.
+_DEATH_SECONDS = 120
+RANK_MARK = "rank"
+_OUR_FRAME = re.compile("teson/(torchrun|common)/")
 
 
-def _socket_prefix(job: Message) -> str:
-    return f"teson-{job['session']:016x}-"
+def socket_prefix(session: int) -> str:
+    return f"teson-{session:016x}-"
 
 
-def kill_descendants(job: Message, only: str = "") -> None:
+def kill_descendants(session: int, only: str = "") -> None:
     """Ends what the group's attempts have left on this host, even in sessions of their own.
 
     They are known by an inherited variable. A batch job that the script has submitted has it too,
     but is in another cgroup. `only` is how its value goes on.
     """
-    mark = f"{NODE_VARIABLE}={_socket_prefix(job)}{only}".encode()
+    mark = f"{NODE_VARIABLE}={socket_prefix(session)}{only}".encode()
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             is_ours = mark in (process / "environ").read_bytes()
@@ -63,10 +69,10 @@ def handles(pid: int, number: int) -> bool:
 class Python:
     """A connected process. Raises OSError if it has gone, or is another user's."""
 
-    def __init__(self, launched: Launched, job: Message) -> None:
+    def __init__(self, launched: Launched, job: messages.Job) -> None:
         self.launched = launched
         self.rank = launched.rank
-        self.claim = Claim.NONE
+        self.claim: int = Claim.NONE
         self.ignores_sigterm = False
         self.is_polled = False
         self._frames: list[str] = []
@@ -76,16 +82,31 @@ class Python:
         self._stacks.setblocking(False)
         with launched.listener.accept()[0] as peer, stacks, tempfile.TemporaryFile("w+") as file:
             self.pid = pid_of_peer(peer)
-            json.dump(job | own, file)
+            json.dump(vars(job) | own, file)
             file.seek(0)
             socket.send_fds(peer, [b"."], [file.fileno(), stacks.fileno()])
             self.channel = Channel(peer.detach())
+        self._activity = Activity(self.pid)
 
-    def tell(self, message: Message) -> None:
-        is_poll = message["kind"] == Order.POLL
-        if not (is_poll and self.is_polled):  # Polls would fill the socket of a stopped rank.
-            self.is_polled |= is_poll
-            self.channel.send(**message)
+    def poll(self) -> None:
+        if not self.is_polled:  # Polls would fill the socket of a stopped rank.
+            self.is_polled = True
+            self.channel.send(messages.Poll())
+
+    def is_blocked(self) -> bool:
+        """Whether it has not answered the last poll, although it has nothing else to do."""
+        return self.is_polled and self._activity.look() == Doing.NOTHING
+
+    def on_answer(self, answer: messages.Collectives) -> None:
+        """The rank sees only its Python threads, so the kernel must confirm that it is stuck."""
+        self.is_polled = False
+        if answer.stuck == Stuck.NO:
+            self._activity = Activity(self.pid)
+        elif not answer.waits_for_gpu:  # Such a wait spins, which looks like work.
+            doing = self._activity.look()
+            # Between two passes, a sleep may be the backoff of a read that is tried again.
+            if doing == Doing.WORK or (doing == Doing.SLEEP and answer.stuck != Stuck.IN_PASS):
+                answer.stuck = Stuck.NO
 
     def kill(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -97,14 +118,14 @@ class Python:
         if handles(self.pid, STACK_SIGNAL):
             self.kill(STACK_SIGNAL)
 
-    def ask_for_native_stack(self, has_records: bool) -> None:
+    def ask_for_native_stack(self, order: messages.DumpStacks) -> None:
         self._frames = [line for line in self._read_frames() if line.startswith("  ")]
         if self._frames:
-            self.channel.send(Local.NATIVE_STACK, records=has_records)
+            self.channel.send(order)
 
     def read_stack(self, deadline: float) -> str:
         lines = self._frames and self._frames + self._read_frames(deadline)
-        text = "".join(f"{at.strip()}\n" for at in lines if at and "teson/torchrun/" not in at)
+        text = "".join(f"{at.strip()}\n" for at in lines if at and not _OUR_FRAME.search(at))
         self.launched.errors.write(text.encode(), is_shown=False)
         return text or "no stack: the process is stopped, or blocked in the kernel"
 
@@ -115,66 +136,27 @@ class Python:
         return []
 
 
-class Checker:
-    """Runs common/link_check.py as the node's ranks were set up, and relays its tests."""
-
-    def __init__(self, controller: Channel, job: Message, address: str) -> None:
-        self.setups: dict[int, Message] = {}  # by rank
-        self._controller = controller
-        self._job = job
-        self._address = address
-        self._mark = f"tests{os.urandom(8).hex()}"  # Several nodes may share a host.
-        self._channel: Channel
-        self._thread = ThreadPoolExecutor(1)
-
-    def obey(self, order: Message) -> None:
-        if order["kind"] != Order.TEST:
-            kill_descendants(self._job, only=self._mark)
-        if order["kind"] == Order.BEGIN_TESTS and not order["is_live"]:
-            kill_descendants(self._job, only=_RANK_MARK)  # They may still hold GPU memory.
-        if order["kind"] != Order.END_TESTS:
-            self._thread.submit(self._test, order, dict(self.setups))
-
-    def _test(self, order: Message, setups: dict[int, Message]) -> None:
-        answers: list[Message] = []
-        try:
-            if order["kind"] == Order.BEGIN_TESTS:
-                self._start([setups[rank] for rank in sorted(setups)], order["is_live"])
-            self._channel.send(**order)
-            while not answers:
-                answers = self._channel.receive()
-        except (OSError, ValueError, EOFError) as error:
-            answers = [{"error": str(error) or "the checker has ended; see `teson logs`"}]
-        self._controller.send(NodeReport.TESTED, round=order["round"], **answers[0])
-
-    def _start(self, setups: list[Message], is_live: bool) -> None:
-        setups = [each for each in setups if each["backend"]] or setups  # not an inner launcher's
-        if not setups:
-            raise ValueError("no rank has imported torch")
-        if is_live and not all(each["has_room"] for each in setups):
-            raise ValueError("its GPUs have no memory to spare while it trains")
-        program = Path(__file__).parents[1] / "common/link_check.py"
-        mark = {NODE_VARIABLE: _socket_prefix(self._job) + self._mark}
-        ours, theirs = socket.socketpair()
-        self._channel = Channel(ours.detach())
-        with theirs:
-            subprocess.Popen(
-                [setups[0]["python"], program, self._address],
-                env=setups[0]["environment"] | mark,
-                stdin=theirs.fileno(),
-            )
-        self._channel.send(Local.SETUP, setups=setups)
-
-
 class Launched:
     """One of the processes of --nproc-per-node."""
 
-    def __init__(self, controller: Channel, job: Message, local_rank: int, more: list[str]) -> None:
+    def __init__(
+        self,
+        controller: Channel,
+        job: messages.Job,
+        local_rank: int,
+        launcher: Launcher,
+        storage: Storage,
+    ) -> None:
         contract = Contract(job, local_rank)
-        contract.folder.mkdir(parents=True, exist_ok=True)
+        storage.thread.submit(os.makedirs, contract.folder, exist_ok=True)  # for its error file
         self.rank = contract.rank
-        self.output = Output(controller, contract, 1)
-        self.errors = Output(controller, contract, 2)
+        self.outputs = [
+            Output(controller, contract, stream, launcher.streams.get(stream), storage.thread)
+            for stream in (1, 2)
+        ]
+        output, self.errors = self.outputs
+        # With one pipe for both, their lines stay in order.
+        is_merged = launcher.merges_output() and output.is_direct and self.errors.is_direct
         self.has_python = False
         self.has_written = False
         self.has_ended = False
@@ -186,25 +168,26 @@ class Launched:
         self._staged: set[str] = set()
 
         environment = contract.environment()
-        environment[NODE_VARIABLE] = _socket_prefix(job) + _RANK_MARK + os.urandom(8).hex()
+        environment[NODE_VARIABLE] = socket_prefix(job.session) + RANK_MARK + os.urandom(8).hex()
         self.listener = socket.socket(socket.AF_UNIX)
         self.listener.bind(f"\0{environment[NODE_VARIABLE]}")
         self.listener.listen()
-        if job["options"]["resume-check"] != "off":
-            folders = (str(Path(__file__).with_name("site")), environment.get("PYTHONPATH"))
+        if job.options["resume-check"] != "off":
+            folders = (str(Path(__file__).parent.with_name("site")), environment.get("PYTHONPATH"))
             environment["PYTHONPATH"] = ":".join(filter(None, folders))
         self.process = subprocess.Popen(
-            contract.command(more),
+            contract.command(),
             env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=self.output.write_end,
-            stderr=self.errors.write_end,
+            stdin=launcher.streams.get(0, subprocess.DEVNULL),
+            stdout=output.write_end,
+            stderr=subprocess.STDOUT if is_merged else self.errors.write_end,
+            start_new_session=True,  # as under torchrun, and so that it may read a terminal
         )
-        os.close(self.output.write_end)
+        os.close(output.write_end)
         os.close(self.errors.write_end)
 
     def on_staged(self, path: str) -> None:
-        self._staged = {*filter(os.path.exists, self._staged), path}
+        self._staged.add(path)
 
     def on_raised(self, cause: str, traceback: str) -> None:
         self.errors.write(traceback.encode(), is_shown=False)
@@ -214,8 +197,17 @@ class Launched:
             self._report_failure(cause, traceback)
 
     def terminate(self, number: int, seconds: int) -> None:
+        if self.has_succeeded():  # Its process ID may be another's by now.
+            return
         self._signal = number
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
+        if number != signal.SIGKILL:
+            with contextlib.suppress(OSError):
+                os.killpg(self.process.pid, number)
+                os.killpg(self.process.pid, signal.SIGCONT)
+
+    def has_succeeded(self) -> bool:
+        return self.process.returncode == 0 and self._signal is None
 
     def is_over(self, ranks: list[Python]) -> bool:
         """Kills it and its ranks when that is due. A shell may end before they have saved."""
@@ -227,12 +219,12 @@ class Launched:
             for rank in ranks:
                 rank.kill(signal.SIGKILL)
         # One that hangs in a driver cannot die, and must not hold up the restart.
-        return time.monotonic() >= self._kill_at + _CLEANUP_SECONDS
+        return time.monotonic() >= self._kill_at + _DEATH_SECONDS
 
     def report_end(self) -> None:
         self.has_ended = True
-        self.output.flush()
-        self.errors.flush()
+        for output in self.outputs:
+            output.flush()
         for path in self._staged:
             shutil.rmtree(path, ignore_errors=True)
         code = self.process.returncode
@@ -245,7 +237,34 @@ class Launched:
         # A handler of the signal may have saved, and then exited with any status.
         is_orderly = is_obedient and not self._is_killed and not self._has_raised
         is_clean = code == 0 or (is_orderly and (code > 0 or not self.has_written))
-        self._controller.send(NodeReport.EXITED, clean=is_clean, survives=code is None)
+        self._controller.send(messages.Exited(clean=is_clean, survives=code is None))
 
     def _report_failure(self, cause: str, traceback: str = "") -> None:
-        self._controller.send(NodeReport.FAILED, rank=self.rank, cause=cause, traceback=traceback)
+        self._controller.send(messages.Failed(rank=self.rank, cause=cause, traceback=traceback))
+
+
+class Watchdog:
+    """Kills the ranks' process groups when this node ends, even if SIGKILL ends it."""
+
+    # Each line lists the groups. Schedulers send their signals to every process of a job.
+    _SCRIPT = """trap "" HUP INT QUIT TERM USR1 USR2
+        while read -r line; do groups=$line; done
+        for group in $groups; do kill -KILL "-$group"; done"""
+
+    def __init__(self) -> None:
+        theirs, self._pipe = os.pipe()
+        self._process = subprocess.Popen(
+            self._SCRIPT,
+            shell=True,
+            stdin=theirs,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        os.close(theirs)
+
+    def watch(self, launched: list[Launched]) -> None:
+        """The children of a rank that has succeeded are left alone."""
+        groups = " ".join(str(each.process.pid) for each in launched if not each.has_succeeded())
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._pipe, f"{groups}\n".encode())

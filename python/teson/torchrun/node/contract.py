@@ -9,7 +9,7 @@ import uuid
 from pathlib import Path
 from string import Template
 
-from teson.torchrun.messages import Message
+from teson.torchrun import messages
 
 _RUN_PATH = "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0], run_name='__main__')"
 _COUNT = "import sys, torch.distributed.run as r; print(r.determine_local_world_size(sys.argv[1]))"
@@ -25,32 +25,30 @@ def local_world_size(wanted: str) -> int:
 
 
 class Contract:
-    """`job` has the fields of the controller's messages "prepare" and "start"."""
-
-    def __init__(self, job: Message, local_rank: int) -> None:
-        self._job, self._options, self._local_rank = job, job["options"], local_rank
-        self.rank: int = job["first_rank"] + local_rank
+    def __init__(self, job: messages.Job, local_rank: int) -> None:
+        self._job, self._options, self._local_rank = job, job.options, local_rank
+        self.rank: int = job.first_rank + local_rank
         self._run_id = self._options["rdzv-id"]
         is_named = self._options["rdzv-endpoint"] or self._options["master-port"]
-        is_alone = job["nodes"] == 1 and self._options["rdzv-backend"] == "static" and not is_named
+        is_alone = job.nodes == 1 and self._options["rdzv-backend"] == "static" and not is_named
         if is_alone or self._options["standalone"] == "1":
-            self._run_id = str(uuid.uuid5(uuid.NAMESPACE_OID, str(job["session"])))
+            self._run_id = str(uuid.uuid5(uuid.NAMESPACE_OID, str(job.session)))
         logs = self._options["log-dir"]
-        name = f"{self._run_id}_{job['session'] % 2**32:08x}-{job['node']}"
+        name = f"{self._run_id}_{job.session % 2**32:08x}-{job.node}"
         self.folder = Path(
-            job["logs"] if logs in ("", os.devnull) else logs,
+            job.logs if logs in ("", os.devnull) else logs,
             name,
-            f"attempt_{job['attempt']}",
+            f"attempt_{job.attempt}",
             str(local_rank),
         )
 
-    def command(self, more: list[str]) -> list[str]:
-        words = [*self._job["command"], *more]
+    def command(self) -> list[str]:
+        words = [*self._job.command, *self._job.resume_words]
         if words[1:2] == ["--"]:  # torchrun's argparse drops it.
             del words[1]
         macros = {"local_rank": self._local_rank}
         if self._options["replicas"]:
-            macros["replica_id"] = self._job["replica"]
+            macros["replica_id"] = self._job.replica
         words = [Template(word).safe_substitute(macros) for word in words]
         if self._options["run-path"] == "1":
             return [sys.executable, "-u", "-c", _RUN_PATH, *words]
@@ -62,25 +60,25 @@ class Contract:
     def environment(self) -> dict[str, str]:
         job = self._job
         defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
-        if job["ranks"] > 1:
+        if job.ranks > 1:
             defaults["OMP_NUM_THREADS"] = "1"
-        if job["interface"]:
-            defaults["NCCL_SOCKET_IFNAME"] = "=" + job["interface"]
-            defaults["GLOO_SOCKET_IFNAME"] = job["interface"]
-        values = {
+        if job.interface:
+            defaults["NCCL_SOCKET_IFNAME"] = "=" + job.interface
+            defaults["GLOO_SOCKET_IFNAME"] = job.interface
+        values: dict[str, object] = {
             "RANK": self.rank,
             "LOCAL_RANK": self._local_rank,
-            "GROUP_RANK": job["node"],
+            "GROUP_RANK": job.node,
             "ROLE_RANK": self.rank,
-            "WORLD_SIZE": job["world_size"],
-            "LOCAL_WORLD_SIZE": job["ranks"],
-            "GROUP_WORLD_SIZE": job["nodes"],
-            "ROLE_WORLD_SIZE": job["world_size"],
+            "WORLD_SIZE": job.world_size,
+            "LOCAL_WORLD_SIZE": job.ranks,
+            "GROUP_WORLD_SIZE": job.nodes,
+            "ROLE_WORLD_SIZE": job.world_size,
             "ROLE_NAME": self._options["role"],
-            "MASTER_ADDR": job["address"],
-            "MASTER_PORT": job["port"],
+            "MASTER_ADDR": job.address,
+            "MASTER_PORT": job.port,
             "TORCHELASTIC_RUN_ID": self._run_id,
-            "TORCHELASTIC_RESTART_COUNT": job["attempt"],
+            "TORCHELASTIC_RESTART_COUNT": job.attempt,
             "TORCHELASTIC_MAX_RESTARTS": self._options["max-restarts"],
             "TORCHELASTIC_ERROR_FILE": self.folder.absolute() / "error.json",
             "TORCHELASTIC_USE_AGENT_STORE": False,  # Rank 0 hosts the store.
@@ -88,30 +86,30 @@ class Contract:
         if self._options["rank-variables"] != "torchrun":
             defaults.pop("OMP_NUM_THREADS", None)
         if self._options["rank-variables"] == "deepspeed":
-            values.update(CROSS_RANK=job["node"], CROSS_SIZE=job["nodes"], LOCAL_SIZE=job["ranks"])
+            values.update(CROSS_RANK=job.node, CROSS_SIZE=job.nodes, LOCAL_SIZE=job.ranks)
         if self._options["rank-variables"] == "none":
             values.clear()
         if self._options["replicas"]:
-            values["TORCHFT_LIGHTHOUSE"] = "http://" + job["lighthouse"]
-            values["REPLICA_GROUP_ID"] = job["replica"]
+            values["TORCHFT_LIGHTHOUSE"] = "http://" + job.lighthouse
+            values["REPLICA_GROUP_ID"] = job.replica
             values["NUM_REPLICA_GROUPS"] = self._options["replicas"]
         # On ROCm this variable takes precedence, and libraries demand that both agree.
         is_hip = "HIP_VISIBLE_DEVICES" in os.environ
         visible = "HIP_VISIBLE_DEVICES" if is_hip else "CUDA_VISIBLE_DEVICES"
-        if job["shares_host"] and os.environ.get(visible) != "":
+        if job.shares_host and os.environ.get(visible) != "":
             values[visible] = values["CUDA_VISIBLE_DEVICES"] = self._gpus_of_group(visible)
-        ours = ("TESON_WORKER_RANK", "TESON_NODE_RANK", "TESON_JOB_SECRET")
+        ours = ("TESON_WORKER_RANK", "TESON_JOB_SECRET")
         inherited = {name: value for name, value in os.environ.items() if name not in ours}
         return defaults | inherited | {name: str(value) for name, value in values.items()}
 
     def _gpus_of_group(self, variable: str) -> str:
-        ranks = self._job["ranks"]
+        ranks = self._job.ranks
         named = os.environ.get(variable)
         needed = ranks * int(self._options["replicas"])
         gpus = named.split(",") if named else [str(gpu) for gpu in range(needed)]
         if len(gpus) < needed:
             raise ValueError(f"the groups need {needed} GPUs, but {variable} is {named}")
-        return ",".join(gpus[self._job["replica"] * ranks :][:ranks])
+        return ",".join(gpus[self._job.replica * ranks :][:ranks])
 
     def destinations(self, stream: int) -> tuple[Path | None, str | None]:
         """The file for stdout (1) or stderr (2), and the prefix of its lines on the console."""
@@ -119,7 +117,9 @@ class Contract:
         def selects(option: str) -> bool:
             text = self._options[option]
             if ":" in text:
-                text = dict(pair.split(":") for pair in text.split(",")).get(str(self._local_rank))
+                text = dict(pair.split(":") for pair in text.split(",")).get(
+                    str(self._local_rank), ""
+                )
             return bool(int(text or 0) & stream)
 
         file, prefix = None, None

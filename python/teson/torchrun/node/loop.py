@@ -1,0 +1,334 @@
+"""Runs the ranks of one node for one attempt. Its standard input is a socket to the keeper, and its
+standard output is the worker's log. The controller makes all decisions."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Callable
+
+from teson.common.script_copy import current_script
+from teson.torchrun import messages
+from teson.torchrun.channel import Channel
+from teson.torchrun.checkpoints import NO_PATTERN
+from teson.torchrun.node.checker import Checker
+from teson.torchrun.node.contract import local_world_size
+from teson.torchrun.node.inputs import InputRecorder
+from teson.torchrun.node.launcher import Launcher
+from teson.torchrun.node.processes import Launched, Python, Watchdog, handles, kill_descendants
+from teson.torchrun.node.storage import Storage
+
+_STACK_SECONDS = 0.5
+_NATIVE_STACK_SECONDS = 10
+_LAST_READS_MAX = 64  # A rank's children may go on printing after it has ended.
+_KEEPER = 0
+
+
+class Node:
+    # These are set by the order Prepare, and the job by Start.
+    _prepared: messages.Prepare
+    _storage: Storage
+    _checker: Checker
+    _job: messages.Job
+
+    def __init__(self, address: str) -> None:
+        self._controller = Channel(_KEEPER)
+        self._address = address
+        self._launcher = Launcher()
+        self._watchdog = Watchdog()
+        self._inputs = InputRecorder(self._controller)
+        self._size = 0  # the number of processes to launch
+        self._launched: list[Launched] = []
+        self._pythons: list[Python] = []
+        self._ranks: dict[int, Python] = {}
+        self._readers: dict[int, Callable[[], None]] = {_KEEPER: self._read_orders}
+        self._may_have_exits = False  # Until then, the loop need not look at each process.
+        self._surveys = ThreadPoolExecutor(1)  # Polls must pass meanwhile, or all ranks seem hung.
+        self._port = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+
+    def run(self) -> None:
+        signals, wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        signal.set_wakeup_fd(wakeup)
+        # Unlike SIG_IGN, a handler is not inherited by the ranks.
+        for name in ("CHLD", "INT", "TERM", "HUP", "QUIT", "USR1", "USR2"):
+            signal.signal(getattr(signal, f"SIG{name}"), lambda *_: None)
+        self._readers[signals] = lambda: self._on_signals(os.read(signals, 256))
+        self._controller.send(messages.Hello())
+        while _KEEPER in self._readers:
+            outputs = [output for each in self._launched for output in each.outputs]
+            waits = (max(0, each.flush_at - time.monotonic()) for each in outputs)
+            self._read_ready(seconds=min([0.5 if self._may_have_exits else 60, *waits]))
+            for output in outputs:
+                if time.monotonic() >= output.flush_at:
+                    output.flush()
+            if self._may_have_exits:
+                self._reap()
+
+    def _read_ready(self, seconds: float, obeys: bool = True) -> None:
+        poll = select.poll()
+        for descriptor in self._readers:
+            if obeys or descriptor != _KEEPER:
+                poll.register(descriptor, select.POLLIN)
+        for descriptor, _ in poll.poll(1000 * seconds):
+            try:
+                if descriptor in self._readers:  # An order may have just handed a pipe over.
+                    self._readers[descriptor]()
+            except EOFError:
+                del self._readers[descriptor]
+
+    def _ranks_of(self, launched: Launched) -> list[Python]:
+        return [each for each in self._ranks.values() if each.launched is launched]
+
+    def _report(self, rank: int, report: messages.RankReport) -> None:
+        report.rank = rank
+        self._controller.send(report)
+
+    def _reap(self) -> None:
+        running = [each for each in self._launched if not each.has_ended]
+        for launched in running:
+            if launched.is_over(self._ranks_of(launched)):
+                for _ in range(_LAST_READS_MAX):
+                    self._read_ready(seconds=0, obeys=False)
+                launched.report_end()
+                self._watchdog.watch(self._launched)
+        if running and all(each.has_ended for each in running):
+            self._controller.send(messages.Ended())
+
+    def _read_orders(self) -> None:
+        for order in self._controller.receive():
+            try:
+                if isinstance(order, messages.Prepare):
+                    self._prepare(order)
+                elif isinstance(order, messages.Survey):
+                    self._storage.survey(order, self._inputs.compare(order.past, order.command))
+                elif isinstance(order, messages.Start):
+                    self._start(order)
+                elif self._launched:
+                    self._obey(order)
+            except (OSError, ValueError) as error:
+                self._controller.send(messages.Refused(str(error)))
+
+    def _obey(self, order: messages.Message) -> None:
+        if isinstance(order, messages.Signal):
+            self._pass_on(order.signal)
+        elif isinstance(order, messages.Terminate):
+            self._terminate(order.signal)
+        elif isinstance(order, messages.DumpStacks):
+            self._surveys.submit(self._send_stacks, order)
+        elif isinstance(order, (messages.BeginTests, messages.Test, messages.EndTests)):
+            self._checker.obey(order)
+        elif isinstance(order, messages.Settle):
+            self._settle(order)
+        elif isinstance(order, messages.GiveVerdict):
+            self._job.take_verdict(order.verdict)
+            for python in self._pythons:
+                python.channel.send(order)
+        elif isinstance(order, messages.Poll):
+            for rank, python in self._ranks.items():
+                if python.is_blocked():
+                    self._report(rank, messages.Blocked())
+                python.poll()
+        else:
+            for rank, python in self._ranks.items():
+                if not isinstance(order, messages.MayWrite) or order.rank == rank:
+                    python.channel.send(order)
+
+    def _prepare(self, order: messages.Prepare) -> None:
+        options = order.options
+        own_id = self._launcher.options.get("rdzv-id", options["rdzv-id"])
+        if options["rdzv-backend"] == "c10d" and own_id != options["rdzv-id"]:
+            raise ValueError("its --rdzv-id is another job's; give each job a port of its own")
+        options |= self._launcher.options
+        self._prepared = order
+        self._storage = Storage(self._controller, order)
+        self._checker = Checker(self._controller, order.session, self._address)
+        kill_descendants(order.session)
+        self._storage.restore(order)
+        self._size = local_world_size(options["nproc-per-node"])
+        # It reserves the port for rank 0's store, which also sets SO_REUSEADDR.
+        self._port.bind((self._address, 0))
+        self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        address = self._address
+        port = self._port.getsockname()[1]
+        if order.nodes == 1 and options["standalone"] != "1" and not options["replicas"]:
+            address = options["master-addr"] or address
+            port = int(options["master-port"] or 0) or port
+        given = self._launcher.options.get("node-rank")
+        node_rank = int(given) if given else None
+        command = self._launcher.command
+        self._controller.send(messages.Ready(self._size, address, port, node_rank, command))
+
+    def _start(self, order: messages.Start) -> None:
+        job = self._job = messages.Job(
+            **vars(self._prepared),
+            **vars(order),
+            ranks=self._size,
+            folder=os.getcwd(),
+            attempt_began_ns=time.time_ns(),
+        )
+        if "1" not in (job.options["module"], job.options["no-python"]):
+            self._find_script()
+        for path in job.resume_paths:
+            if path != NO_PATTERN and not os.path.exists(path):
+                text = f"--resume names '{path}', which only some nodes find. "
+                text += "Keep checkpoints where all nodes see them"
+                self._controller.send(messages.Notice(text))
+        if job.node == 0:
+            self._storage.thread.submit(self._inputs.begin, job.command)
+        for local_rank in range(job.ranks):
+            launched = Launched(self._controller, job, local_rank, self._launcher, self._storage)
+            self._launched.append(launched)
+            self._watchdog.watch(self._launched)
+            self._readers |= {each.pipe: each.read for each in launched.outputs}
+            self._readers[launched.listener.fileno()] = functools.partial(self._accept, launched)
+
+    def _find_script(self) -> None:
+        command = self._job.command
+        # A host with a launcher runs its own script, and any other may need the controller's copy.
+        has_own = os.path.exists(command[0])
+        if not (self._launcher.streams and has_own):
+            run_folder = os.path.dirname(self._job.logs)
+            found = self._storage.thread.submit(current_script, command[0], run_folder)
+            # A run folder that stalls is a shared one, and a host that shares it gets no copy.
+            self._storage.wait(is_needed=not has_own)
+            if found.done():
+                command[0] = found.result()
+        if not os.path.exists(command[0]):
+            raise ValueError(f"there is no script '{command[0]}' in '{os.getcwd()}'")
+
+    def _accept(self, launched: Launched) -> None:
+        with contextlib.suppress(OSError):
+            python = Python(launched, self._job)
+            self._pythons.append(python)
+            self._readers[python.channel.socket.fileno()] = functools.partial(self._hear, python)
+            self._controller.send(messages.Hooked())
+
+    def _hear(self, python: Python) -> None:
+        try:
+            received = python.channel.receive()
+        except EOFError:
+            self._pythons.remove(python)
+            self._leave(python)
+            raise
+        for message in received:
+            if isinstance(message, messages.RankReport):
+                self._on_rank_report(python, message)
+            elif isinstance(message, messages.NodeReport):
+                self._controller.send(message)
+            elif isinstance(message, messages.IgnoresSigterm):
+                python.ignores_sigterm = True
+            elif isinstance(message, messages.Staged):
+                python.launched.on_staged(message.path)
+            elif isinstance(message, messages.Created):
+                self._storage.note_created(message)
+            elif isinstance(message, messages.Accessed):
+                self._storage.thread.submit(self._inputs.on_access, message)
+            elif isinstance(message, messages.Raised):
+                self._may_have_exits = True
+                python.launched.on_raised(message.cause, message.traceback)
+            elif isinstance(message, messages.Setup) and self._ranks.get(python.rank) is python:
+                self._checker.setups[python.rank] = message
+
+    def _on_rank_report(self, python: Python, report: messages.RankReport) -> None:
+        if isinstance(report, messages.Joined):
+            self._join(python, report)
+        if self._ranks.get(python.rank) is not python:  # It is a launcher or a helper.
+            if isinstance(report, messages.Write) and report.waits:
+                python.channel.send(messages.MayWrite(python.rank))
+            return
+        if isinstance(report, messages.Collectives):
+            python.on_answer(report)
+        elif isinstance(report, messages.Write) and report.paths:
+            python.launched.has_written = True
+        self._report(python.rank, report)
+
+    def _join(self, python: Python, joined: messages.Joined) -> None:
+        if python.rank != joined.rank:
+            self._leave(python)
+        python.rank = joined.rank
+        python.claim = joined.claim
+        python.is_polled = False
+        if self._ranks.setdefault(python.rank, python).claim < python.claim:
+            self._ranks[python.rank] = python
+
+    def _leave(self, python: Python) -> None:
+        if self._ranks.get(python.rank) is python:
+            del self._ranks[python.rank]
+            self._report(python.rank, messages.Left())
+
+    def _pass_on(self, number: int) -> None:
+        """Only to processes that handle it, since it would kill the others."""
+        for launched in (each for each in self._launched if not each.has_ended):
+            ranks = self._ranks_of(launched)
+            pids = [each.pid for each in ranks] or [launched.process.pid]
+            for pid in (each for each in pids if handles(each, number)):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
+                    self._controller.send(messages.Signalled(number))
+
+    def _terminate(self, number: int) -> None:
+        self._may_have_exits = True
+        if number == signal.SIGKILL:
+            self._surveys.submit(lambda: None).result()  # The stacks of a hang come first.
+        for launched in self._launched:
+            is_deaf = any(each.ignores_sigterm for each in self._ranks_of(launched))
+            is_at_once = number == signal.SIGKILL or (number == signal.SIGTERM and is_deaf)
+            seconds = 0 if is_at_once else int(self._job.options["shutdown-timeout"])
+            launched.terminate(number, seconds)
+
+    def _settle(self, order: messages.Settle) -> None:
+        storage = self._storage
+        if order.kills:
+            kill_descendants(self._job.session)
+        elif order.is_last:
+            self._release_children()
+            storage.thread.submit(self._inputs.finish)
+        storage.thread.submit(storage.settle, order, is_first_node=self._job.node == 0)
+        if order.is_last:
+            storage.wait(is_needed=bool(order.restore) or not order.kills)
+            self._controller.send(messages.Settled())
+
+    def _release_children(self) -> None:
+        """After a success, a script's background processes go on, as they do under torchrun."""
+        for python in self._pythons:
+            python.channel.send(messages.Released())
+        for launched in self._launched:
+            for output in launched.outputs:
+                self._readers.pop(output.pipe, None)
+                output.hand_over()
+
+    def _send_stacks(self, order: messages.DumpStacks, to_keeper: bool = False) -> None:
+        ranks = dict(self._ranks)
+        texts = {
+            each.rank: "has exited" if each.has_ended else "has not imported torch"
+            for each in self._launched
+            if all(python.launched is not each for python in ranks.values())
+        }
+        for python in ranks.values():
+            python.ask_for_stack()
+        time.sleep(_STACK_SECONDS)
+        for python in ranks.values():
+            python.ask_for_native_stack(order)
+        deadline = time.monotonic() + _NATIVE_STACK_SECONDS
+        texts |= {rank: python.read_stack(deadline) for rank, python in ranks.items()}
+        if to_keeper:
+            return self._controller.send(messages.Stacks([texts[n] for n in sorted(texts)]))
+        for rank, text in texts.items():
+            self._report(rank, messages.Stack(text))
+
+    def _on_signals(self, numbers: bytes) -> None:
+        self._may_have_exits |= signal.SIGCHLD in numbers and bool(self._launched)
+        if signal.SIGQUIT in numbers:
+            self._surveys.submit(self._send_stacks, messages.DumpStacks(), to_keeper=True)
+
+
+def main() -> None:
+    Node(sys.argv[1]).run()
+    os.killpg(0, signal.SIGKILL)  # The keeper is gone, and perhaps also who would reap its group.

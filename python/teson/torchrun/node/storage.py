@@ -1,0 +1,75 @@
+"""A node's work on files. It has a thread of its own, since storage may stall for minutes."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import os
+from pathlib import Path
+
+from teson.common.kept_files import KeptFiles
+from teson.torchrun import messages
+from teson.torchrun.channel import Channel
+from teson.torchrun.checkpoints import resume_arguments
+from teson.torchrun.snapshots import files as snapshot_files
+
+_PATIENCE_SECONDS = 5
+
+
+class Storage:
+    def __init__(self, controller: Channel, prepared: messages.Prepare) -> None:
+        self.thread = concurrent.futures.ThreadPoolExecutor(1)
+        self._controller = controller
+        self._prepared = prepared
+        self._kept = Path(prepared.kept)
+
+    def wait(self, is_needed: bool) -> None:
+        """Waits for the work so far, but only briefly if the job can go on without it."""
+        last = self.thread.submit(lambda: None)
+        concurrent.futures.wait([last], None if is_needed else _PATIENCE_SECONDS)
+
+    def survey(self, order: messages.Survey, changes: list[str]) -> None:
+        past = order.past
+        options = self._prepared.options
+        if not options["replicas"]:  # No rank runs, so these were left by a lost node.
+            self.thread.submit(lambda: snapshot_files.remove(self._kept.glob(".staged-*")))
+        resume = resume_arguments(options["resume"], past, copies=self._kept.with_name("resume"))
+        if resume.warning:
+            self._controller.send(messages.Notice(resume.warning))
+        names = [save["name"] for save in past["saves"] if past["is_repeated"]]
+        has_any = any("://" in name or os.path.exists(name) for name in names)
+        self._controller.send(
+            messages.Surveyed(
+                words=resume.words,
+                paths=resume.chosen,
+                has_earlier=resume.has_earlier,
+                changes=changes,
+                has_lost_checkpoints=bool(names) and not has_any,
+            )
+        )
+
+    def note_created(self, created: messages.Created) -> None:
+        self.thread.submit(KeptFiles(self._kept / created.label).note_created, created.path)
+
+    def restore(self, order: messages.Prepare | messages.Settle) -> None:
+        """Puts kept files back. No rank may run."""
+        prefix = snapshot_files.staging_prefix(str(self._kept))
+        snapshot_files.remove(snapshot_files.MEMORY.glob(f"{prefix}*"))
+        try:
+            for label in order.restore:
+                # The first of the nodes that share the folder does it. Locks may be local.
+                try:
+                    (self._kept / label / f"claim-{self._prepared.instance}-{order.kind}").mkdir()
+                except (FileExistsError, FileNotFoundError):
+                    continue
+                aside = KeptFiles(self._kept / f"{label}-undone")
+                KeptFiles(self._kept / label).restore(aside)
+        except OSError as error:
+            text = f"some files could not be put back from '{self._kept}': {error}"
+            self._controller.send(messages.Notice(text))
+
+    def settle(self, order: messages.Settle, is_first_node: bool) -> None:
+        snapshot_files.remove(map(Path, order.snapshots), is_first_node)
+        if order.is_last:
+            self.restore(order)
+        for label in order.discard:
+            snapshot_files.remove(KeptFiles(self._kept / label).folders(), is_first_node)

@@ -1,0 +1,127 @@
+"""Every patch that `teson torchrun` applies to another library, and the private names that it uses.
+
+A name that a release of the library lacks costs a warning, and never the job. tools/patches_page.py
+makes docs/patches.md from this table, and tests/tooling/python_layers_test.py keeps it complete.
+"""
+
+from __future__ import annotations
+
+from teson.common.dependency import Dependency
+
+STEPS = Dependency(
+    "torch",
+    "2.3 to 2.13",
+    {
+        "torch": "_disable_dynamo",
+        "torch._C": "_current_graph_task_id",
+        "torch.autograd": "backward=",
+        "torch.nn:Module": "__call__= load_state_dict=",
+        "torch.optim:Optimizer": "__init__=",
+        "torch.amp:GradScaler": "step=",
+        "torch.cuda.amp:GradScaler": "step=",
+        "torch.cuda:CUDAGraph": "capture_begin= capture_end= replay=",
+        "torch.distributed.tensor:DTensor": "_local_tensor",
+        "torch.distributed.checkpoint.state_dict": "_init_optim_state",
+    },
+    purpose="Counts steps, and samples their inputs, losses and weights.",
+)
+SAVES = STEPS._replace(
+    names={
+        "torch": "save=",
+        "torch.serialization": "save=",
+        "torch.nn:Module": "state_dict=",
+        "torch.optim:Optimizer": "state_dict=",
+        "torch.distributed.checkpoint.state_dict_saver": "save= async_save= save_state_dict=",
+    },
+    purpose="Sees when a checkpoint begins and ends, and makes `torch.save` of one atomic.",
+)
+SAFETENSORS = Dependency(
+    "safetensors",
+    "0.8",
+    {"safetensors.torch": "save_file="},
+    purpose="Sees the writes of its native code, and makes that of a checkpoint atomic.",
+)
+PROCESS_GROUPS = STEPS._replace(
+    names={
+        "torch._C": "_distributed_c10d",
+        "torch.distributed.distributed_c10d": "_update_default_pg= _world _get_default_store",
+        "torch.distributed:ProcessGroup": "_get_sequence_number_for_group _get_backend "
+        "_device_types",
+        "torch._C._distributed_c10d:Backend.Options": "_timeout",
+    },
+    purpose="Learns which process is which rank, and counts its collectives.",
+)
+TRAINER = Dependency(
+    "transformers",
+    "4.46 to 5.27",
+    {
+        "transformers.trainer:Trainer": "train= _run_epoch= get_batch_samples= "
+        "_maybe_log_save_evaluate= _get_output_dir= _save_checkpoint",
+        "transformers:TrainingArguments": "save_strategy= push_to_hub=",
+    },
+    purpose="Resumes a Trainer, saves on request, and takes snapshots.",
+)
+TRL = Dependency("trl", "1.20", {"trl:GRPOTrainer": "self._buffered_inputs"})
+_FIT = "fit= save_checkpoint="
+_CONNECTOR = "trainer.connectors.accelerator_connector:_AcceleratorConnector"
+_CHOICE = "_choose_and_init_cluster_environment= self._parallel_devices"
+LIGHTNING = Dependency(
+    "lightning",
+    "2.6",
+    {
+        "lightning.pytorch.trainer.trainer:Trainer": _FIT,
+        "pytorch_lightning.trainer.trainer:Trainer": _FIT,
+        f"lightning.pytorch.{_CONNECTOR}": _CHOICE,
+        f"pytorch_lightning.{_CONNECTOR}": _CHOICE,
+        "lightning.fabric.connector:_Connector": _CHOICE,
+    },
+    purpose="Resumes `fit`, sees its saves, and lets Lightning start its own processes.",
+)
+_MANAGER = "save= load= _should_save= _find_load_step _flattened_model_states_sd"
+TITAN = Dependency(
+    "torchtitan",
+    "0.2 to 0.4",
+    {
+        "torchtitan.components.checkpoint:CheckpointManager": f"{_MANAGER} _ft_save=",
+        "torchtitan.components.checkpointer.base:BaseCheckpointManager": _MANAGER,
+        "torchtitan.experiments.torchft.checkpoint:TorchFTCheckpointManager": "_ft_save=",
+        "torchtitan.experiments.torchft.checkpoint:FTCheckpointManager": "_ft_save=",
+    },
+    purpose="Saves on request, and takes and loads snapshots.",
+)
+TORCHFT = Dependency(
+    "torchft",
+    "0.2",
+    {
+        "torchft.manager:Manager": "__init__= should_commit=",
+        "torchft.ddp:DistributedDataParallel": "_comm_hook=",
+    },
+    purpose="Hosts its store, counts its commits, and keeps a group alive when another dies.",
+)
+# These apply only in the process that reads the launcher's options, before any rank starts.
+ACCELERATE = Dependency(
+    "accelerate",
+    "1.11 to 1.16",
+    {
+        "accelerate.commands.launch": "simple_launcher= prepare_deepspeed_cmd_env= tpu_launcher= "
+        "tpu_pod_launcher= sagemaker_launcher=",
+        "torch.distributed.run": "run=",
+    },
+    purpose="`teson accelerate launch` takes over just before Accelerate would start the ranks.",
+)
+DEEPSPEED = Dependency(
+    "deepspeed",
+    "0.20",
+    {"deepspeed.launcher.runner": "parse_args= encode_world_info="},
+    purpose="`teson deepspeed` takes over just before DeepSpeed would start the ranks.",
+)
+PYTHON = Dependency(
+    "Python",
+    "3.9 to 3.13",
+    {
+        "sys": "excepthook= _getframe _current_frames",
+        "threading": "_DummyThread",
+        "argparse:ArgumentParser": "parse_args= _get_option_tuples=",
+    },
+    purpose="Shows only the first cause's traceback. Adds our options to another launcher's.",
+)

@@ -1,0 +1,114 @@
+"""A rank's evidence on whether a repeated command is the same work as before.
+
+node/inputs.py compares files and variables before the ranks start. Here a framework's settings are
+compared, before we hand it a checkpoint. teson/cluster/torchrun/repetition.h decides the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from teson.common import file_events
+from teson.torchrun import messages
+from teson.torchrun.link import Link
+from teson.torchrun.sampling import short_digest
+
+_FILES_MAX = 4096  # of those that are read, and of those that are changed
+_IMPORTERS = ("importlib", "_frozen_importlib", "pkg_resources", "pkgutil")
+_OUTPUT = "the output folder"
+_CHECKPOINT = "the checkpoint that the script names"
+_WEIGHTS = "the initial weights"
+
+
+class FileAccesses:
+    """Tells the node which of the user's files and folders this process reads or changes."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._told: dict[bool, set[str]] = {False: set(), True: set()}  # by `is_changed`
+        folders = ["/proc", "/sys", "/dev", "/etc", os.path.expanduser("~/.cache")]
+        folders += [os.path.dirname(os.__file__), os.path.dirname(link.job.kept)]
+        folders.append(str(Path(__file__).parents[1]))
+        self._not_the_users = tuple(f"{each}/" for each in folders)
+        sys.addaudithook(self._audit)
+        file_events.listen(self._on_change)
+
+    def _on_change(self, event: file_events.FileEvent) -> None:
+        if event.change != file_events.Change.MAKE_FOLDER:
+            self._tell(event.path, is_changed=True)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in ("open", "os.listdir", "os.scandir"):
+            return
+        with contextlib.suppress(Exception):  # It is no path, or Python is shutting down.
+            path = os.fsdecode(arguments[0])
+            if event == "open":
+                # Python opens a module's bytecode in place of its source.
+                path = re.sub(r"__pycache__/([^/.]+)[^/]*\.pyc$", r"\1.py", path)
+                is_input = not arguments[2] & (os.O_WRONLY | os.O_RDWR)
+            else:  # Imports list the script's own folder, where a batch job's log may appear.
+                is_input = not sys._getframe(1).f_globals["__name__"].startswith(_IMPORTERS)
+            if is_input and not file_events.is_muted():
+                self._tell(os.path.abspath(path), is_changed=False)
+
+    def _tell(self, path: str, is_changed: bool) -> None:
+        told = self._told[is_changed]
+        if path in told or len(told) >= _FILES_MAX or "-packages/" in path:
+            return
+        if not f"{path}/".startswith(self._not_the_users):
+            told.add(path)
+            self._link.send(messages.Accessed(path, is_changed))
+
+
+@dataclass
+class Work:
+    """What one call of a framework's training loop is asked to do."""
+
+    settings: dict[str, object]  # by the names that the user sees
+    output: str
+    weights: int = 0  # a digest
+    checkpoint: str = ""  # that the script names
+    resumes_by_itself: bool = False  # That checkpoint is simply its newest.
+
+
+def is_other_work(link: Link, stage: int, work: Work) -> bool:
+    """If so, the script gets no checkpoint of ours, and a new run begins. Records the work too."""
+    past = link.job.past
+    recorded = past["inputs"]
+    values = work.settings | {_OUTPUT: os.path.realpath(work.output), _WEIGHTS: work.weights}
+    values[_CHECKPOINT] = work.checkpoint
+    digests = {name: short_digest(value) for name, value in values.items()}
+    if link.rank == 0:
+        for name, digest in digests.items():
+            link.send(messages.Input(f"{name}#{stage}", digest))
+    if not past["is_repeated"]:
+        return False
+
+    differing = {
+        name
+        for name, digest in digests.items()
+        if recorded.get(f"{name}#{stage}", digest) != digest
+    }
+    outputs = [digest for name, digest in recorded.items() if name.startswith(_OUTPUT)]
+    if _OUTPUT in differing and digests[_OUTPUT] in outputs:  # The script skips a finished stage.
+        differing.clear()
+    if not past["was_completed"]:  # A requeued script need not have seeded its initial weights.
+        differing.discard(_WEIGHTS)
+    if work.resumes_by_itself:
+        differing.discard(_CHECKPOINT)
+    changes = past["changes"] + sorted(differing)
+    is_other = (
+        (past["was_completed"] and bool(changes) and not work.resumes_by_itself)
+        # If nothing else has changed, the folder's name holds the time or the job's number.
+        or (_OUTPUT in differing and len(changes) > 1)
+        or (_CHECKPOINT in differing and bool(work.checkpoint))
+    )
+    if link.rank == 0:
+        link.send(messages.Compared(changes, is_other))
+    return is_other

@@ -1,0 +1,105 @@
+#include <string>
+#include <vector>
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include "teson/cluster/torchrun/failures.h"
+#include "teson/cluster/torchrun/lifecycle.h"
+#include "teson/cluster/torchrun/repetition.h"
+#include "teson/cluster/torchrun/stalls.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+TEST(Lifecycle, a_kill_follows_a_signal_but_nothing_follows_a_kill) {
+  using enum Lifecycle::Event;
+  Lifecycle life;
+  EXPECT_FALSE(life.advance(terminate));
+  for (const auto event : {nodes_ready, checkpoint_chosen, terminate, Lifecycle::Event::kill})
+    EXPECT_TRUE(life.advance(event));
+  for (const auto event : {terminate, Lifecycle::Event::kill, decided, nodes_settled})
+    EXPECT_FALSE(life.advance(event));
+  for (const auto event : {ranks_ended, decided, nodes_settled})
+    EXPECT_TRUE(life.advance(event));
+  EXPECT_EQ(life.phase(), Lifecycle::Phase::over);
+  EXPECT_TRUE(life.was_killed());
+}
+
+TEST(RestartPolicy, decides_by_the_cause_and_by_what_a_restart_would_gain) {
+  const RankFailure raised{0, "PermissionError: no upload", "Traceback"};
+  const RankFailure victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
+  const RankFailure killed{0, "SIGKILL"};
+  struct Row {
+    FailedAttempt attempt;
+    int attempts;  // until the run ends, if each fails alike
+    const char* reason;
+  };
+  for (const Row& row : std::vector<Row>{
+           {{raised}, 3, "3 attempts failed"},
+           {{killed}, 10, "10 attempts failed"},
+           {{.failure = raised, .may_get_further = true}, 21, "--max-restarts 20 is used up"},
+           {{.failure = raised, .has_only_final_export = true}, 1, "from step 0 again"},
+           {{.failure = victim, .has_only_final_export = true}, 3, "3 attempts failed"},
+           {{.failure = killed, .has_only_final_export = true}, 10, "10 attempts failed"}}) {
+    RestartPolicy policy(20);
+    for (int attempt = 1; attempt < row.attempts; ++attempt)
+      EXPECT_EQ(policy.decide(row.attempt).why_final, "") << row.reason;
+    EXPECT_THAT(policy.decide(row.attempt).why_final, testing::HasSubstr(row.reason));
+  }
+}
+
+TEST(RestartPolicy, avoids_a_host_after_its_second_failure) {
+  RestartPolicy policy(20);
+  for (const char* const host : {"a", "", "b", ""})
+    EXPECT_FALSE(policy.decide({{0, "SIGKILL"}, host}).avoids_host);
+  EXPECT_TRUE(policy.decide({{0, "SIGKILL"}, "a"}).avoids_host);
+}
+
+TEST(Repetition, begins_a_new_run_only_for_other_work) {
+  const History history{.saves = {{.step = 10,
+                                   .paths = {"/out/10", "/out/10/model"},
+                                   .is_complete = true,
+                                   .name = "/out/10/model"}}};
+  using enum Landing::Kind;
+  const Repetition::Start resumes{{checked, 10}};
+  const Repetition::Start resumes_wrongly{{wrong_state, 10}};
+  const Repetition::Start repeats{{starts_over}, /*repeats_first_steps=*/true};
+  const Repetition::Start differs{{starts_over}};
+  const Repetition interrupted{};
+  const Repetition interrupted_and_edited{.changes = {"a.yaml"}};
+  const Repetition completed{.was_completed = true};
+  const Repetition completed_and_edited{.was_completed = true, .changes = {"a.yaml"}};
+  const auto is_new = [&](const Repetition& run, const Repetition::Start& start, const char* path) {
+    const Save save{.paths = {path}};
+    return !run.reason_for_new_run(history, start, &save).empty();
+  };
+  EXPECT_FALSE(is_new(completed, repeats, "/out/10/model"));
+  EXPECT_FALSE(is_new(completed_and_edited, resumes, "/out/20/model"));
+  EXPECT_FALSE(is_new(interrupted, differs, "/out/10/model"));
+  EXPECT_FALSE(is_new(interrupted_and_edited, resumes_wrongly, "/out/20/model"));
+  EXPECT_FALSE(is_new(interrupted, repeats, "/out/4/model"));
+  EXPECT_TRUE(is_new(completed, differs, "/out/10/model"));
+  EXPECT_TRUE(is_new(completed_and_edited, repeats, "/out/10/model"));
+  EXPECT_TRUE(is_new(interrupted, repeats, "/other/10/model"));
+  EXPECT_TRUE(is_new(interrupted_and_edited, resumes_wrongly, "/other/20/model"));
+  EXPECT_TRUE(is_new({.has_lost_checkpoints = true}, repeats, "/out/10/model"));
+  EXPECT_TRUE(is_new({.was_completed = true, .has_lost_files = true}, repeats, "/out/10/model"));
+}
+
+TEST(Torchrun, a_silent_rank_is_stuck_only_if_its_node_finds_it_idle) {
+  for (const bool is_idle : {false, true}) {
+    Stalls stalls;
+    stalls.on_answer(1, {});
+    for (int tick = 0; tick < 600; ++tick) {
+      if (!stalls.tick()) continue;
+      stalls.on_answer(0, {.stuck = Collectives::Stuck::in_pass});
+      if (is_idle) stalls.on_blocked(1);
+      (void)stalls.judge(1);
+    }
+    EXPECT_EQ(stalls.stuck() > Stalls::lasting_min, is_idle);
+  }
+}
+
+}  // namespace
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,77 @@
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "teson/cluster/torchrun/failures.h"
+#include "teson/cluster/torchrun/fallback.h"
+#include "teson/cluster/torchrun/nodes.h"
+#include "teson/cluster/torchrun/progress.h"
+#include "teson/cluster/torchrun/snapshots.h"
+
+namespace teson::cluster::torchrun {
+
+/// What follows an attempt, unless its ranks simply succeed or fail. The end of the run goes first.
+struct Sequel {
+  std::string restart{};  ///< the reason for one that does not count against --max-restarts
+  std::optional<job::RunEnd> run_end{};
+
+  bool is_set() const { return !restart.empty() || run_end; }
+};
+
+/// Decides what the attempts of one group resume from, and whether each may go on from the state
+/// that its script has loaded.
+class Resumption {
+ public:
+  Resumption(const RunContext& run, JobProgress& job, const Nodes& nodes, int replica)
+      : run_(run), job_(job), nodes_(nodes), replica_(replica) {}
+
+  /// `label` names the attempt's kept files.
+  void begin_attempt(std::string label);
+  /// Takes the first node's answer to `survey`, and returns our fields of the order `start`.
+  nlohmann::ordered_json on_surveyed(JsonFields& message);
+  void on_chose(JsonFields& message);
+  void on_compared(JsonFields& message);
+
+  /// Whether the steps so far are enough for `check`.
+  bool is_check_due() const;
+  /// Gives the verdict on the resume. `save`: what a rank is about to write, or null.
+  /// `is_strict`: any doubt ends the run, as for --check.
+  Sequel check(const Save* save, bool is_strict);
+  /// All ranks have succeeded before any step was checked.
+  Sequel on_end_without_steps();
+  /// All ranks have succeeded. `has_work_left`: they have exited early, as at a time limit.
+  void on_success(bool has_work_left);
+  /// Returns whether the checkpoint gets the blame, so that the next attempt tries without it.
+  bool on_failure(const RankFailure& failure);
+
+  const std::string& label() const { return label_; }
+  const Choice& choice() const { return choice_; }
+  /// Of the attempt.
+  Progress& progress() { return *progress_; }
+  const Progress& progress() const { return *progress_; }
+  Fallback& fallback() { return fallback_; }
+  Snapshots& snapshots() { return snapshots_; }
+
+ private:
+  void accept(const Landing& landing);
+  void begin_new_run(const std::string& reason);
+  void announce_same_run(const std::string& more);
+
+  const RunContext& run_;
+  JobProgress& job_;
+  const Nodes& nodes_;
+  const int replica_;
+  const History& history_ = job_.history;
+  Fallback fallback_{job_, /*inherits=*/replica_ == 0};
+  Snapshots snapshots_{run_, job_};
+  std::string last_training_failure_;
+  // Of the attempt:
+  std::optional<Progress> progress_{std::in_place, run_, job_, replica_, false};  ///< always set
+  std::string label_;
+  std::int64_t began_ns_ = 0;
+  Choice choice_;
+};
+
+}  // namespace teson::cluster::torchrun

@@ -107,6 +107,11 @@ def test_padded_and_packed_batches_get_flash_attention(case):
     launch(case, "run", [SCRIPTS / "attention.py"])
 
 
+def test_the_chunked_loss_has_the_bits_of_transformers():
+    env = os.environ | environment(gpus=1) | {"PYTHONPATH": str(PACKAGE)}
+    subprocess.check_call([PYTHON, launching.SCRIPTS / "causal_loss_checks.py", "cuda"], env=env)
+
+
 def test_optimizers(case):
     one_hash_across_a_kill_and_a_resume(case, [SCRIPTS / "optimizers.py"])
     launch(case, "shards", [SCRIPTS / "optimizers.py"], options=[*SHARDS, "--steps=3"])

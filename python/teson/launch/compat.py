@@ -84,7 +84,7 @@ TORCH_GPU = Dependency(
     "torch",
     "2.13",
     {
-        "torch._C": "_set_cudnn_benchmark _cuda_init=",
+        "torch._C": "_set_cudnn_benchmark _cuda_init= _are_functorch_transforms_active",
         "torch.cuda": "_device_count_nvml _device_count_amdsmi",
         "torch:UntypedStorage": "_swap_data_ptr_",
     },
@@ -177,6 +177,12 @@ EXPERTS = PRETRAINED._replace(
         "transformers.integrations.moe": "_grouped_linear= _default_apply_gate",
         "transformers.integrations.moe:ALL_EXPERTS_FUNCTIONS": "get_interface=",
         "transformers:PreTrainedConfig": "_experts_implementation",
+    }
+)
+CAUSAL_LOSS = PRETRAINED._replace(
+    names={
+        "transformers.loss.loss_utils": "ForCausalLMLoss fixed_cross_entropy",
+        "transformers.modeling_utils:PreTrainedModel": "loss_function=",
     }
 )
 ARGUMENTS = PRETRAINED._replace(

@@ -8,26 +8,31 @@ from types import ModuleType
 from typing import Any, Callable
 
 from teson.common.imports import AfterImport
-from teson.launch.compat import BITSANDBYTES, TRITON, Original
+from teson.launch.compat import BITSANDBYTES, CAUSAL_LOSS, TRITON, Original
 from teson.launch.runtime import process
 
 
 def adapt_gpu_libraries() -> None:
-    """Adapts bitsandbytes, Triton and transformers' attention as the script imports them."""
-    hooks: dict[str, Callable[[Any], None]] = {"bitsandbytes.optim.optimizer": _adapt_optimizers}
+    """Adapts bitsandbytes, Triton and transformers as the script imports them."""
+    hooks: dict[str, Callable[[Any], None]] = {
+        "bitsandbytes.optim.optimizer": _adapt_optimizers,
+        "transformers.modeling_utils": _adapt_models,
+    }
     if process.is_deterministic():
         os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # It ignores torch's switch.
         hooks["triton.runtime.autotuner"] = _adapt_autotuner
-        hooks["transformers.modeling_utils"] = _adapt_attention
     if process.current and process.current.settings["cluster.shards"] > 1:
         hooks["triton.runtime.jit"] = _adapt_launches
     AfterImport(hooks)
 
 
-def _adapt_attention(modeling_utils: ModuleType) -> None:
-    from .transformers import attention
+def _adapt_models(modeling_utils: ModuleType) -> None:
+    CAUSAL_LOSS.check()
+    from .transformers import attention, causal_loss
 
-    attention.register(modeling_utils.ALL_ATTENTION_FUNCTIONS)
+    causal_loss.adapt()
+    if process.is_deterministic():
+        attention.register(modeling_utils.ALL_ATTENTION_FUNCTIONS)
 
 
 def _adapt_launches(_: ModuleType) -> None:

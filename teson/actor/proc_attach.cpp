@@ -41,6 +41,7 @@ net::ChannelOptions channel_options(const detail::Inheritance& inherited, bool r
   const ProcTicket& ticket = inherited.ticket;
   const auto role = inherited.parent == 0 ? detail::LinkRole::guest : detail::LinkRole::proc;
   net::ChannelOptions options;
+  options.payload_bytes_max = detail::message_bytes_max;
   options.resumable = ticket.socket < 0;  // an inherited one ends with the parent
   options.handshake =
       detail::handshake_options(ticket.secret, detail::LinkHello{.wire = detail::wire_hash(),

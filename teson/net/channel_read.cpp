@@ -91,7 +91,7 @@ void ChannelState::read_on_loop(std::size_t budget) {
 }
 
 Result<std::size_t> ChannelState::receive() {
-  if (!filling_header_) {
+  if (!filling_) {
     if (staging_.empty()) staging_.resize(staging_bytes);
     if (staging_from_ > 0) {
       std::memmove(staging_.data(), staging_.data() + staging_from_, staging_to_ - staging_from_);
@@ -99,9 +99,9 @@ Result<std::size_t> ChannelState::receive() {
       staging_from_ = 0;
     }
   }
-  std::size_t& end = filling_header_ ? filled_ : staging_to_;
-  const auto room =
-      filling_header_ ? filling_.room().subspan(filled_) : std::span(staging_).subspan(staging_to_);
+  auto room = filling_ ? filling_->room() : std::span(staging_).subspan(staging_to_);
+  // The kernel goes on copying for as long as a fast sender keeps up.
+  room = room.first(std::min(room.size(), read_turn_bytes));
   TESON_TRY(const std::size_t received, takes_descriptors_
                                             ? socket_.receive_some(room, descriptors_)
                                             : socket_.receive_some(room));
@@ -110,17 +110,22 @@ Result<std::size_t> ChannelState::receive() {
                 fmt::format("expected at most {} descriptors on their way, found {}",
                             options_.lent_messages_max, descriptors_.size()));
   }
-  end += received;
+  if (filling_) {
+    filling_->advance(received);
+  } else {
+    staging_to_ += received;
+  }
   received_bytes_.fetch_add(received, std::memory_order_relaxed);
   drained_socket_ = received < room.size();
   return received;
 }
 
 Result<void> ChannelState::take_frames() {
-  if (filling_header_) {
-    if (filled_ < filling_.size()) return {};
-    const FrameHeader header = *std::exchange(filling_header_, std::nullopt);
-    return deliver(header, std::exchange(filling_, Buffer()));
+  if (filling_) {
+    if (!filling_->room().empty()) return {};
+    IncomingFrame frame = *std::exchange(filling_, std::nullopt);
+    TESON_TRY(Buffer payload, frame.finish());
+    return deliver(frame.header(), std::move(payload));
   }
   while (stage_ == Stage::open && staging_to_ - staging_from_ >= frame_header_bytes) {
     const std::span<const std::byte> staged(staging_.data() + staging_from_,
@@ -129,23 +134,22 @@ Result<void> ChannelState::take_frames() {
               decode_frame_header(staged.first<frame_header_bytes>(), options_.payload_bytes_max));
     const auto rest = staged.subspan(frame_header_bytes);
     const auto size = static_cast<std::size_t>(header.payload_bytes);
-    Buffer payload(size);
-    const std::size_t here = std::min(size, rest.size());
-    if (here > 0) std::memcpy(payload.room().data(), rest.data(), here);
-    staging_from_ += frame_header_bytes + here;
-    if (here < size) {
-      filling_header_ = header;
-      filling_ = std::move(payload);
-      filled_ = here;
+    const auto here = rest.first(std::min(size, rest.size()));
+    staging_from_ += frame_header_bytes + here.size();
+    if (here.size() < size) {
+      std::ranges::copy(here, filling_.emplace(header).room().data());
+      filling_->advance(here.size());
       return {};
     }
+    TESON_TRY_VOID(check_frame_payload(header, here));
+    Buffer payload(size);
+    std::ranges::copy(here, payload.room().data());
     TESON_TRY_VOID(deliver(header, std::move(payload)));
   }
   return {};
 }
 
 Result<void> ChannelState::deliver(const FrameHeader& header, Buffer payload) {
-  TESON_TRY_VOID(check_frame_payload(header, payload.bytes()));
   if (options_.resumable && (awaits_peer_ || header.sequence == 0 || header.flags != 0))
     return take_note(header, payload);
   if (header.sequence != received_sequence_ + 1) {

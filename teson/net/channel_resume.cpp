@@ -54,8 +54,7 @@ void ChannelState::suspend() {
   stage_ = Stage::cut;
   watch_.cancel();
   staging_from_ = staging_to_ = 0;
-  filling_header_.reset();
-  filling_ = Buffer();
+  filling_.reset();
   std::lock_guard lock(mutex_);
   may_write_ = false;
   write_armed_ = false;

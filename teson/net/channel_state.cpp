@@ -130,7 +130,7 @@ void ChannelState::finish(Error error) {
     socket_.close();
   }
   drained_.notify_all();
-  filling_ = Buffer();
+  filling_.reset();
   descriptors_.clear();
   const auto callbacks = std::exchange(callbacks_, nullptr);
   if (callbacks && callbacks->on_closed) callbacks->on_closed(error);

@@ -17,6 +17,7 @@
 #include "teson/base/thread.h"
 #include "teson/net/channel.h"
 #include "teson/net/frame.h"
+#include "teson/net/incoming_frame.h"
 #include "teson/net/loop.h"
 #include "teson/net/loop_handshake.h"
 #include "teson/net/socket.h"
@@ -156,10 +157,7 @@ class ChannelState : public std::enable_shared_from_this<ChannelState> {
   std::vector<std::byte> staging_;  ///< received, not yet understood: [staging_from_, staging_to_)
   std::size_t staging_from_ = 0;
   std::size_t staging_to_ = 0;
-  std::optional<FrameHeader>
-      filling_header_;  ///< a payload larger than what was staged arrives in place
-  Buffer filling_;
-  std::size_t filled_ = 0;
+  std::optional<IncomingFrame> filling_;  ///< a payload larger than what was staged
   std::uint64_t received_sequence_ = 0;
   std::uint64_t received_untold_ = 0;  ///< messages that the peer still keeps
   std::size_t received_untold_bytes_ = 0;

@@ -137,14 +137,17 @@ Result<std::size_t> ChannelState::write_some_locked() {
   std::array<iovec, 2 * messages_per_call_max> parts;
   std::size_t count = 0;
   std::size_t skip = front_sent_;
+  // The kernel goes on copying for as long as a fast receiver keeps up.
+  std::size_t budget = write_turn_bytes;
   for (std::size_t i = 0; i < std::min(queue_.size(), messages_per_call_max); ++i) {
     // A descriptor goes with the first byte of its frame, so that frame begins a call.
     if (i > 0 && queue_[i].lent.block()) break;
     const auto add = [&](std::span<const std::byte> bytes) {
       const std::size_t drop = std::min(skip, bytes.size());
       skip -= drop;
-      if (bytes.size() > drop)
-        parts[count++] = {const_cast<std::byte*>(bytes.data()) + drop, bytes.size() - drop};
+      const std::size_t size = std::min(bytes.size() - drop, budget);
+      budget -= size;
+      if (size > 0) parts[count++] = {const_cast<std::byte*>(bytes.data()) + drop, size};
     };
     add(queue_[i].header);
     add(queue_[i].payload.bytes());

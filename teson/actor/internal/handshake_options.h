@@ -2,6 +2,7 @@
 
 // How procs, their owners and host agents introduce themselves.
 
+#include <cstddef>
 #include <string>
 #include <utility>
 
@@ -9,6 +10,9 @@
 #include "teson/net/handshake.h"
 
 namespace teson::actor::detail {
+
+/// The largest message between two procs, or a proc and its owner.
+inline constexpr std::size_t message_bytes_max = std::size_t{64} << 30;
 
 /// `hello`: what the other end shall learn.
 template <typename T>

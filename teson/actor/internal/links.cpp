@@ -31,6 +31,7 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
   }
   TESON_TRY(const auto tls, net::Tls::for_address(door.address, door.tls));
   net::ChannelOptions options;
+  options.payload_bytes_max = message_bytes_max;
   options.tls = tls;
   options.handshake = handshake_options(door.secret, hello_);
   options.resumable = true;

@@ -75,6 +75,7 @@ PeerLinks::~PeerLinks() {
 
 net::ChannelOptions PeerLinks::channel_options() const {
   net::ChannelOptions options;
+  options.payload_bytes_max = message_bytes_max;
   options.handshake = handshake_options(options_.secret, wire_hash());
   options.handshake.purpose = "peer";
   return options;

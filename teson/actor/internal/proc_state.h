@@ -53,7 +53,7 @@ struct Proc::State {
 
   void on_message(net::Message message) {
     if (message.kind == static_cast<std::uint16_t>(detail::Kind::ping)) {
-      (void)channel->send(static_cast<std::uint16_t>(detail::Kind::pong), std::string());
+      channel->send_note(static_cast<std::uint16_t>(detail::Kind::pong), {});
       return;
     }
     if (message.kind == static_cast<std::uint16_t>(detail::Kind::admission))

@@ -71,6 +71,7 @@ Result<void> RemoteProc::start_child(Hooks hooks) {
   begin(std::move(*life), std::move(hooks));
 
   net::ChannelOptions options;
+  options.payload_bytes_max = message_bytes_max;
   options.handshake = handshake_options(ticket.secret, owner_hello(runtime_.options));
   options.handshake_deadline = options_.attach_deadline;
   link(net::Channel::adopt(runtime_.loop, std::move(own), net::HandshakeRole::acceptor,
@@ -227,7 +228,8 @@ void RemoteProc::beat() {
                     "blocked, or its machine cannot be reached{}",
                     silent_beats_max * to_seconds(options_.heartbeat), options_.heartbeat_advice));
   }
-  (void)send(Kind::ping, {});
+  // A send queue that is full of large messages must not drop the ping.
+  if (const auto line = channel()) line->send_note(static_cast<std::uint16_t>(Kind::ping), {});
   pinged_ = progress_.sent;
   heartbeat_ = runtime_.loop.after(options_.heartbeat, [this] { beat(); });
 }

@@ -87,7 +87,7 @@ nav:
       - replay.md
       - simulate.md
       - lighthouse.md
-  - Actors: [python_actors.md, actors.md, actors_reference.md]
+  - Actors: [python_actors.md, from_monarch.md, actors.md, actors_reference.md]
   - Reference:
       - commands.md
       - api.md

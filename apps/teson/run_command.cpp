@@ -12,6 +12,7 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
+#include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/json.h"
@@ -29,6 +30,10 @@ constexpr std::size_t script_bytes_max = 1'000'000;
 struct RunArguments {
   std::vector<std::string> command;  ///< the script and its arguments
   cluster::HostsWanted hosts;
+  std::string health = "act";
+  double heartbeat_s = to_seconds(actor::default_heartbeat);
+  int spare_timeout_s = 60;
+  std::string without_spare = "share";
   std::string on;
   cluster::PodsWanted pods;
   bool print = false;
@@ -38,12 +43,19 @@ Result<void> submit_script(RunArguments arguments) {
   const std::filesystem::path script = arguments.command.front();
   const std::string name = cluster::kubernetes_name(script.stem().string());
   arguments.pods.nodes = arguments.hosts.count;
+  arguments.pods.spares = arguments.hosts.spares;
   arguments.pods.encrypt = arguments.hosts.encrypt;
   arguments.pods.words.assign(arguments.command.begin() + 1, arguments.command.end());
   TESON_TRY(const auto source, read_file(script, script_bytes_max));
   arguments.pods.digest =
       fmt::format("{:016x}", hash64(source + cluster::shell_command(arguments.pods.words)));
-  TESON_TRY(const auto objects, cluster::kubernetes_script_objects(name, source, arguments.pods));
+  std::string options = fmt::format(
+      "--health={} --heartbeat={} --spare-timeout={} --without-spare={}", arguments.health,
+      arguments.heartbeat_s, arguments.spare_timeout_s, arguments.without_spare);
+  if (const int gpus = cluster::gpus_of(arguments.pods); gpus > 0)
+    options += fmt::format(" --gpus-per-node={}", gpus);
+  TESON_TRY(const auto objects,
+            cluster::kubernetes_script_objects(name, source, options, arguments.pods));
   if (arguments.print) {
     fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
     return {};
@@ -57,7 +69,7 @@ Result<void> submit_script(RunArguments arguments) {
   return cluster::follow_kubernetes_job(name, {});
 }
 
-/// Returns only on failure. python/teson/actor/controller.py reads TESON_ACTOR_HOSTS.
+/// Returns only on failure. python/teson/actor/process.py reads TESON_ACTOR_HOSTS.
 Result<void> exec_script(RunArguments arguments) {
   const cluster::HostsWanted& hosts = arguments.hosts;
   TESON_TRY_VOID(cluster::check_hosts(hosts));
@@ -66,7 +78,13 @@ Result<void> exec_script(RunArguments arguments) {
   const std::string wanted = dump_json({{"nodes", hosts.count},
                                         {"names", hosts.names},
                                         {"listen", hosts.listen},
-                                        {"encrypt", hosts.encrypt}});
+                                        {"encrypt", hosts.encrypt},
+                                        {"spares", hosts.spares},
+                                        {"gpus_per_node", arguments.pods.gpus_per_node},
+                                        {"health", arguments.health},
+                                        {"heartbeat", arguments.heartbeat_s},
+                                        {"spare_timeout", arguments.spare_timeout_s},
+                                        {"without_spare", arguments.without_spare}});
   ::setenv("TESON_ACTOR_HOSTS", wanted.c_str(), 1);
   std::string path = data::python_package_parent().string();
   if (const char* others = std::getenv("PYTHONPATH"); others != nullptr && *others != '\0')
@@ -86,6 +104,33 @@ int run(const RunArguments& arguments) {
                                          arguments.command.front())});
   }
   return status_of(arguments.on.empty() ? exec_script(arguments) : submit_script(arguments));
+}
+
+void add_host_failure_options(CLI::App& command, RunArguments& arguments) {
+  command
+      .add_option("--spares", arguments.hosts.spares,
+                  "Spare hosts, which replace lost or unhealthy ones")
+      ->check(number_from(0, 100'000));
+  command
+      .add_option("--spare-timeout", arguments.spare_timeout_s,
+                  "Seconds that spawn_procs waits for a lost host to be replaced")
+      ->check(number_from(0, 1'000'000))
+      ->capture_default_str();
+  command
+      .add_option("--without-spare", arguments.without_spare,
+                  "After that wait: share the mesh's other hosts, with a warning, or fail")
+      ->check(CLI::IsMember({"share", "fail"}))
+      ->capture_default_str();
+  command
+      .add_option("--health", arguments.health,
+                  "Policy for unhealthy hosts: ignore, observe (log only) or act (use spares)")
+      ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
+      ->capture_default_str();
+  command
+      .add_option("--heartbeat", arguments.heartbeat_s,
+                  "Seconds between heartbeats; a host that misses two counts as dead")
+      ->check(number_from(0.1, 3600.0))
+      ->capture_default_str();
 }
 
 }  // namespace
@@ -110,6 +155,7 @@ void add_run(CLI::App& app, int& status) {
       "--listen", hosts.listen,
       "tcp:HOST:PORT at which other hosts reach this one; port 0 picks a free port");
   command->add_flag("--encrypt", hosts.encrypt, "Encrypt all messages between hosts (TLS 1.3)");
+  add_host_failure_options(*command, *arguments);
   auto* on = command->add_option("--on", arguments->on, "kubernetes: run as a Job of --nodes pods")
                  ->check(CLI::IsMember({"kubernetes"}))
                  ->excludes("--hosts", "--listen");
@@ -120,9 +166,9 @@ void add_run(CLI::App& app, int& status) {
       ->delimiter(',')
       ->allow_extra_args(false)
       ->needs(on);
-  command->add_option("--gpus-per-node", pods.gpus_per_node, "GPUs to request for each pod")
-      ->check(number_from(1, 1024))
-      ->needs(on);
+  command
+      ->add_option("--gpus-per-node", pods.gpus_per_node, "GPUs to request and check on each host")
+      ->check(number_from(1, 1024));
   add_pod_options(*command, on, pods);
   command->add_flag("--print", arguments->print, "Print the Kubernetes manifests and exit")
       ->needs(on);

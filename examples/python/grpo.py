@@ -2,21 +2,26 @@
 
     teson run examples/python/grpo.py [SEED]
 
-Kill any generator, the trainer or the evaluator: the run goes on, and ends with the same reward.
+Kill any process, or a host if there is a spare: the run goes on, and ends with the same reward.
 """
 
 from __future__ import annotations
 
+import asyncio
+import collections
 import sys
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from teson import actor
-from teson.actor import Actor, ActorError, MeshFailure, SupervisionError, endpoint
+from teson.actor import Actor, ActorError, SupervisionError, endpoint
+from teson.spmd import setup_torch_elastic_env
 
 STEPS, PROMPTS, GROUP, DIGITS, WIDTH = 100, 16, 8, 3, 32
+TRIES_MAX = 5
 ALL = torch.cartesian_prod(*[torch.arange(10)] * DIGITS)
 HELD_OUT, TRAINING = ALL[::7], ALL[torch.arange(len(ALL)) % 7 != 0]
 
@@ -34,18 +39,28 @@ class Policy(nn.Module):
         return torch.log_softmax(self.head(hidden), -1)
 
 
-class Trainer(Actor):
+class PolicyHolder(Actor):
+    """The trainer is rank 0 of a process group, and the generators are its other ranks."""
+
+    def __init__(self) -> None:
+        self.policy = Policy()
+
+    @endpoint
+    def sync_weights(self) -> None:
+        if not dist.is_initialized():
+            dist.init_process_group("gloo")  # With "nccl", weights go from GPU to GPU.
+        for tensor in self.policy.state_dict().values():
+            dist.broadcast(tensor, src=0)
+
+
+class Trainer(PolicyHolder):
     def __init__(self, seed: int, checkpoint: Any) -> None:
         torch.manual_seed(seed)
-        self.policy = Policy()
+        super().__init__()
         self.optimizer = torch.optim.Adam(self.policy.parameters(), lr=5e-3)
         if checkpoint:
             self.policy.load_state_dict(checkpoint[0])
             self.optimizer.load_state_dict(checkpoint[1])
-
-    @endpoint
-    def weights(self) -> dict[str, Tensor]:
-        return self.policy.state_dict()
 
     @endpoint
     def update(self, rollouts: list[tuple[Tensor, Tensor]]) -> Any:
@@ -60,77 +75,67 @@ class Trainer(Actor):
         return self.policy.state_dict(), self.optimizer.state_dict()
 
 
-class Sampler(Actor):
-    def __init__(self) -> None:
-        self.policy = Policy().requires_grad_(False)
-
-    def sample(self, trainer: Trainer, tokens: Tensor) -> tuple[Tensor, Tensor]:
+class Generator(PolicyHolder):
+    @torch.no_grad()
+    def sample(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the completed prompts, and as rewards their fractions of correct digits."""
-        self.policy.load_state_dict(trainer.weights.call_one().get())
         for _ in range(DIGITS):
             tokens = torch.cat([tokens, self.policy(tokens)[:, -1].exp().multinomial(1)], 1)
         return tokens, (tokens[:, DIGITS:] == tokens[:, :DIGITS].flip(1)).float().mean(1)
 
     @endpoint
-    def generate(self, trainer: Trainer, seed: int) -> tuple[Tensor, Tensor]:
+    def generate(self, seed: int) -> tuple[Tensor, Tensor]:
         torch.manual_seed(1000 * seed + actor.current_rank().rank)
         prompts = TRAINING[torch.randint(len(TRAINING), (PROMPTS,))]
-        return self.sample(trainer, prompts.repeat_interleave(GROUP, 0))
+        return self.sample(prompts.repeat_interleave(GROUP, 0))
 
     @endpoint
-    def evaluate(self, trainer: Trainer) -> float:
+    def evaluate(self) -> float:
         torch.manual_seed(0)
-        return self.sample(trainer, HELD_OUT)[1].mean().item()
+        return self.sample(HELD_OUT)[1].mean().item()
 
 
-class Driver(Actor):
-    """Owns the three meshes, and the checkpoint from which a new trainer starts."""
+class Driver:
+    """Keeps the checkpoint. A process group does not survive a rank, so all restart together."""
 
-    def __init__(self, hosts: actor.HostMesh, seed: int) -> None:
-        self.seed, self.checkpoint = seed, None
-        self.places = {
-            "trainer": (hosts.slice(hosts=0), 1),
-            "generators": (hosts, 2 if len(hosts) == 1 else 1),
-            "evaluator": (hosts.slice(hosts=-1), 1),
-        }
-        self.roles = {role: self.start(role) for role in self.places}
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.step = 0
+        self.checkpoint = None
 
-    def start(self, role: str) -> tuple[actor.ProcMesh, Any]:
-        hosts, count = self.places[role]
-        procs = hosts.spawn_procs({"cpus": count}, name=role, env={"OMP_NUM_THREADS": "1"})
-        if role == "trainer":
-            return procs, procs.spawn(role, Trainer, self.seed, self.checkpoint)
-        return procs, procs.spawn(role, Sampler)
+    def run(self, hosts: actor.HostMesh) -> None:
+        per_host = {"cpus": 3 if len(hosts) == 1 else 2}
+        failures: collections.Counter[int] = collections.Counter()
+        while self.step <= STEPS:
+            procs = hosts.spawn_procs(per_host, name="ranks", env={"OMP_NUM_THREADS": "1"})
+            try:
+                self.train(procs.flatten("rank"))
+            except (ActorError, SupervisionError) as error:
+                failures[self.step] += 1
+                if failures[self.step] == TRIES_MAX:
+                    raise
+                print(f"restarting: {error}")
+            procs.stop().get()
 
-    def __supervise__(self, failure: MeshFailure) -> bool:
-        for role, (procs, actors) in self.roles.items():
-            if failure.mesh in (procs, actors):
-                print(f"restarting: {failure}")
-                procs.stop()
-                self.roles[role] = self.start(role)
-        return True
-
-    @endpoint
-    def run_step(self, step: int) -> bool:
-        """Returns False if a process died. Only the last call changes state: a retry is safe."""
-        trainer, generators, evaluator = (actors for _, actors in self.roles.values())
-        try:
-            if step % 10 == 0:
-                print(
-                    f"step {step}: held-out reward {evaluator.evaluate.call_one(trainer).get():.4f}"
-                )
-            rollouts = generators.generate.call(trainer, 1000 * self.seed + step).get()
+    def train(self, procs: actor.ProcMesh) -> None:
+        setup_torch_elastic_env(procs)
+        trainer = procs.slice(rank=0).spawn("trainer", Trainer, self.seed, self.checkpoint)
+        generators = procs.slice(rank=slice(1, None)).spawn("generators", Generator)
+        while self.step <= STEPS:
+            asyncio.run(sync_weights(trainer, generators))
+            if self.step % 10 == 0:
+                print(f"step {self.step}: held-out reward {generators.evaluate.choose().get():.4f}")
+            rollouts = generators.generate.call(1000 * self.seed + self.step).get()
             self.checkpoint = trainer.update.call_one(rollouts.values()).get()
-        except (ActorError, SupervisionError) as error:
-            if isinstance(error, ActorError) and not isinstance(error.exception, SupervisionError):
-                raise
-            return False
-        return True
+            self.step += 1
+
+
+async def sync_weights(*meshes: PolicyHolder) -> None:
+    """Fails as soon as any rank does, since the others would wait for that rank."""
+    await asyncio.gather(*(mesh.sync_weights.call() for mesh in meshes))
 
 
 if __name__ == "__main__":
-    seed = int(sys.argv[1]) if len(sys.argv) > 1 else 0
-    driver = actor.this_proc().spawn("driver", Driver, actor.cluster_hosts(), seed)
-    step = 0
-    while step <= STEPS:
-        step += driver.run_step.call_one(step).get()
+    # A failure also ends one of the driver's calls, and is handled there.
+    actor.unhandled_fault_hook = lambda failure: None
+    Driver(seed=int(sys.argv[1]) if len(sys.argv) > 1 else 0).run(actor.cluster_hosts())

@@ -9,7 +9,6 @@ torchft (bench/peers/torchft/requirements.txt), which listens on all interfaces,
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
 import datetime
 import subprocess
@@ -19,11 +18,11 @@ import torch
 import torch.distributed as dist
 import torchft
 from torch import nn
-from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import teson
 from teson import actor
-from teson.actor import Actor, MeshFailure, concurrent_endpoint, current_rank, endpoint
+from teson.actor import Actor, Channel, MeshFailure, Port, endpoint
+from teson.spmd import setup_torch_elastic_env
 
 GROUPS, RANKS, HOST = 2, 2, "127.0.0.1"
 TIMEOUT = datetime.timedelta(seconds=10)
@@ -44,10 +43,9 @@ class Lighthouse(Actor):
 
 class Trainer(Actor):
     @endpoint
-    def train(self, group: int, port: int, lighthouse: str, steps: int, owner: Supervisor) -> None:
-        rank = current_rank().rank
-        store = TCPStore(HOST, port)
-        dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS)
+    def train(self, group: int, lighthouse: str, steps: int, finished: Port[None]) -> None:
+        dist.init_process_group("gloo")
+        rank = dist.get_rank()
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(8, 64), nn.ReLU(), nn.Linear(64, 1))
         adam = torch.optim.Adam(model.parameters(), lr=3e-3)
@@ -62,10 +60,6 @@ class Trainer(Actor):
             load_state_dict=load,
             state_dict=lambda: {"model": model.state_dict(), "adam": adam.state_dict()},
             min_replica_size=1,
-            rank=rank,
-            world_size=RANKS,
-            store_addr=HOST,
-            store_port=port,
             lighthouse_addr=lighthouse,
             replica_id=f"group{group}",
             hostname=HOST,
@@ -85,43 +79,34 @@ class Trainer(Actor):
             if rank == 0 and manager.current_step() == step + 1 and (step + 1) % 20 == 0:
                 checksum = sum(each.sum().item() for each in model.parameters())
                 print(f"step {step + 1}: loss {loss.item():.4f}, weights {checksum}")
-        owner.finished.broadcast()
+        finished.send(None)
 
 
 class Supervisor(Actor):
-    def __init__(self, lighthouse: str, steps: int) -> None:
-        self.lighthouse, self.steps, self.done = lighthouse, steps, asyncio.Event()
-        self.groups: dict[int, tuple[actor.ProcMesh, Trainer, TCPStore]] = {}
+    def __init__(self, lighthouse: str, steps: int, finished: Port[None]) -> None:
+        self.arguments = lighthouse, steps, finished
+        self.groups: dict[int, tuple[actor.ProcMesh, Trainer]] = {}
+        for group in range(GROUPS):
+            self.start(group)
 
     def start(self, group: int) -> None:
-        store = TCPStore(HOST, 0, is_master=True, wait_for_workers=False)
         procs = actor.this_host().spawn_procs(
             {"ranks": RANKS}, name=f"group{group}", env=ENVIRONMENT
         )
         trainers = procs.spawn(f"group{group}", Trainer)
-        self.groups[group] = procs, trainers, store
+        self.groups[group] = procs, trainers
         # An exception in a broadcast reaches __supervise__, and so does a rank that is dead by now.
         with contextlib.suppress(actor.SupervisionError):
-            trainers.train.broadcast(group, store.port, self.lighthouse, self.steps, self.itself)
+            setup_torch_elastic_env(procs)
+            trainers.train.broadcast(group, *self.arguments)
 
     def __supervise__(self, failure: MeshFailure) -> bool:
-        for group, (procs, trainers, _) in self.groups.items():
+        for group, (procs, trainers) in self.groups.items():
             if failure.mesh in (procs, trainers):
                 print(f"restarting: {failure}")
                 procs.stop()
                 self.start(group)
         return True
-
-    @concurrent_endpoint
-    async def run(self, itself: Supervisor) -> None:
-        self.itself = itself
-        for group in range(GROUPS):
-            self.start(group)
-        await self.done.wait()
-
-    @endpoint
-    async def finished(self) -> None:
-        self.done.set()
 
 
 if __name__ == "__main__":
@@ -131,5 +116,6 @@ if __name__ == "__main__":
     options = parser.parse_args()
     server = actor.this_host().spawn_procs(name="lighthouse").spawn("lighthouse", Lighthouse)
     address = server.start.call_one(options.min_replicas).get()
-    supervisor = actor.this_proc().spawn("supervisor", Supervisor, address, options.steps)
-    supervisor.run.call_one(supervisor).get()
+    finished, receiver = Channel[None].open()
+    actor.this_proc().spawn("supervisor", Supervisor, address, options.steps, finished)
+    receiver.recv().get()

@@ -10,6 +10,7 @@
 
 #include "python/actors/binding.h"
 #include "python/actors/owner.h"
+#include "teson/base/enum_value.h"
 #include "teson/base/json.h"
 #include "teson/base/log.h"
 
@@ -27,11 +28,11 @@ Result<Json> start_owner(const Json& request) {
     call_python(callbacks.failed, proc, actor, report.c_str());
   };
   auto opened = Owner::open(request.at("folder").get<std::string>(), request.at("script"),
-                            request.at("secret"), failed);
+                            request.at("secret"), to_duration(request.at("heartbeat")), failed);
   if (!opened && opened.error().kind == ErrorKind::overloaded) return Json(false);
   if (!opened) return Failure(std::move(opened).error());
   main_owner = opened->release();
-  actors = new actor::DynamicActors(main_owner->system());
+  actors = new actor::DynamicActors(main_owner->system(), request.at("secret"));
   return Json(true);
 }
 
@@ -78,17 +79,24 @@ Result<Json> stop_actor(const Json& request) {
 }
 
 Result<Json> launch(const Json& request) {
-  const cluster::HostsWanted wanted{.count = request.value("nodes", 0),
-                                    .names = request.value("names", std::vector<std::string>()),
-                                    .listen = request.value("listen", ""),
-                                    .encrypt = request.value("encrypt", false)};
-  TESON_TRY(const int count, main_owner->launch(wanted, request.at("programs").get<std::string>()));
-  return Json(count);
+  const cluster::HostsWanted wanted{
+      .count = request.value("nodes", 0),
+      .spares = request.value("spares", 0),
+      .names = request.value("names", std::vector<std::string>()),
+      .listen = request.value("listen", ""),
+      .encrypt = request.value("encrypt", false),
+      .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
+      .gpus_per_node = request.value("gpus_per_node", 0)};
+  const SparePolicy policy{.timeout = to_duration(request.value("spare_timeout", 60.0)),
+                           .may_share = request.value("without_spare", "share") == "share"};
+  TESON_TRY(const auto launched,
+            main_owner->launch(wanted, policy, request.at("programs").get<std::string>(),
+                               request.at("python")));
+  return Json::array({launched.count, launched.address});
 }
 
-Result<Json> wait_for_hosts(const Json& request) {
-  TESON_TRY(const bool joined,
-            main_owner->wait_for_hosts(now() + to_duration(request.at("seconds"))));
+Result<Json> hosts_joined(const Json&) {
+  TESON_TRY(const bool joined, main_owner->have_hosts_joined());
   return Json(joined);
 }
 
@@ -96,7 +104,7 @@ Result<Json> spawn_procs(const Json& request) {
   Owner::Procs wanted{.name = request.at("name"),
                       .beside = request.at("beside"),
                       .command = request.at("command"),
-                      .environment = request.at("environment")};
+                      .environments = request.at("environments")};
   for (const auto& [name, size] : request.at("per_host").items())
     wanted.per_host.dimensions.push_back({name, size});
   if (const Json& hosts = request.at("hosts"); !hosts.is_null()) {
@@ -120,9 +128,9 @@ Result<Json> close_owner(const Json& request) {
 
 Result<Json> perform(std::string_view operation, const char* request) try {
   static const std::map<std::string_view, Result<Json> (*)(const Json&)> operations{
-      {"start_owner", start_owner},       {"attach", attach},           {"serve", serve},
-      {"host_actor", host_actor},         {"stop_actor", stop_actor},   {"launch", launch},
-      {"wait_for_hosts", wait_for_hosts}, {"spawn_procs", spawn_procs}, {"stop_procs", stop_procs},
+      {"start_owner", start_owner},   {"attach", attach},           {"serve", serve},
+      {"host_actor", host_actor},     {"stop_actor", stop_actor},   {"launch", launch},
+      {"hosts_joined", hosts_joined}, {"spawn_procs", spawn_procs}, {"stop_procs", stop_procs},
       {"close_owner", close_owner}};
   return operations.at(operation)(Json::parse(request));
 } catch (const std::exception& error) {

@@ -6,9 +6,12 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
+#include "python/actors/host_pool.h"
 #include "python/actors/output_relay.h"
 #include "teson/actor/system.h"
 #include "teson/cluster/hosts/hosts.h"
@@ -18,7 +21,7 @@ namespace teson::python {
 
 /// Python programs broadcast without waiting, so their mailboxes are larger than the default.
 inline constexpr actor::MailboxLimits mailbox_limits{.messages_max = 1 << 20,
-                                                     .bytes_max = std::size_t{8} << 30};
+                                                     .bytes_max = std::size_t{64} << 30};
 
 /// What the main process of a Python actor program owns: its run folder, host agents and procs.
 /// Threads: any.
@@ -35,55 +38,64 @@ class Owner {
     std::optional<actor::RegionLayout> hosts;
     std::uint64_t beside = 0;
     std::vector<std::string> command;
-    std::map<std::string, std::string> environment;
+    std::vector<std::map<std::string, std::string>> environments;  ///< one, or one for each rank
+  };
+
+  /// The number of each rank's proc, and the name of its host.
+  using Started = std::vector<std::pair<std::uint64_t, std::string>>;
+  struct Launched {
+    int count = 0;        ///< of the hosts; 0 if neither the user nor SLURM names any
+    std::string address;  ///< of this host, as the others reach it
   };
 
   /// Takes the run folder and clears its logs. `overloaded` while another program has it, and
   /// `invalid` if it holds something else.
   static Result<std::unique_ptr<Owner>> open(const std::filesystem::path& folder,
                                              const std::string& script, std::string secret,
-                                             OnFailure on_failure);
+                                             Duration heartbeat, OnFailure on_failure);
   actor::System& system() { return system_; }
 
-  /// Starts the cluster's agents, once, and returns how many hosts there will be: 0 if neither
-  /// `wanted` nor SLURM names any. `programs` is the folder of `teson`.
-  Result<int> launch(cluster::HostsWanted wanted, const std::filesystem::path& programs);
-  /// Returns whether they have all joined by then.
-  Result<bool> wait_for_hosts(Instant until);
+  /// Starts the cluster's agents, once. `programs` is the folder of `teson`, and `python` checks
+  /// the GPUs.
+  Result<Launched> launch(cluster::HostsWanted wanted, SparePolicy policy,
+                          const std::filesystem::path& programs, const std::string& python);
+  Result<bool> have_hosts_joined();
 
-  /// Returns the procs' numbers by rank.
-  Result<std::vector<std::uint64_t>> spawn(const Procs& wanted);
+  /// Returns no procs while it waits for a spare host. The caller then tries again.
+  Result<Started> spawn(const Procs& wanted);
   /// Asks the meshes of these procs to end, kills what is left after five seconds, and waits.
   void stop(const std::vector<std::uint64_t>& procs);
   /// Stops all procs in that way, copies their last output, and ends the agents.
   void close(Duration grace);
 
  private:
-  struct Agent {
-    actor::Host host;
-    actor::Actor<cluster::HostFiles> files;
-  };
   struct Member {
     std::shared_ptr<actor::ProcMesh> mesh;
-    std::shared_ptr<Agent> agent;  ///< none on this host
+    std::shared_ptr<HostAgent> agent;  ///< none on this host
   };
-  Owner(const std::filesystem::path& folder, std::string secret, OnFailure on_failure);
+  Owner(const std::filesystem::path& folder, std::string secret, Duration heartbeat,
+        OnFailure on_failure);
   std::filesystem::path spool_folder() const { return paths_.dir / "spool"; }
-  void welcome(const actor::Host& host);
-  Result<actor::ProcMesh> start(const Procs& wanted, actor::ProcOptions options, bool& is_remote);
+  cluster::HealthWatch::Events health_events(bool acts, std::optional<std::size_t> spares);
+  void admit(const actor::Host& host);
+  /// Works like HostPool::choose. Null stands for this host.
+  Result<HostPool::Agents> hosts_for(const Procs& wanted);
+  Result<actor::ProcMesh> start(const Procs& wanted, const HostPool::Agents& agents,
+                                actor::ProcOptions options);
 
   const job::RunPaths paths_;
   const std::string secret_;
+  const Duration heartbeat_;
   const OnFailure on_failure_;
   job::RunLock lock_;
   job::OwnedSocketFolder sockets_;
   actor::System system_;
 
   Mutex mutex_;
-  int hosts_wanted_ = 0;
   std::optional<Error> hosts_error_;
-  std::optional<actor::HostMesh> hosts_;
-  std::map<std::string, std::shared_ptr<Agent>> agents_;  ///< by host name
+  std::optional<HostPool> hosts_;
+  std::set<std::string> rejected_;  ///< hosts that have failed the admission check
+  std::shared_ptr<cluster::HealthWatch> health_;
   std::unique_ptr<cluster::Agents> launchers_;
   std::map<std::uint64_t, Member> members_;                                ///< by proc
   std::unique_ptr<OutputRelay> output_ = std::make_unique<OutputRelay>();  ///< none once closed

@@ -279,3 +279,13 @@ class _News:
                 self.seen += len(line)
                 if line not in self.ignored:
                     listener(json.loads(line))
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name):
+        if name in ("fetch_shard", "remote"):  # of Monarch's tensor engine
+            from teson.actor.unsupported import missing
+
+            raise missing(__name__, name, ImportError)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

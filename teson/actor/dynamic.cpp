@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/actor/internal/handler_frame.h"
 #include "teson/actor/internal/peer_links.h"
 #include "teson/actor/internal/proc_ticket.h"
 #include "teson/base/thread.h"
@@ -17,21 +18,6 @@ namespace {
 constexpr std::uint64_t dynamic_interface = detail::hash_text("dynamic");
 constexpr Duration full_queue_wait_max = std::chrono::seconds(60);
 constexpr Duration full_queue_interval = std::chrono::milliseconds(1);
-
-void gather(net::PayloadWriter& writer, GatherList message) {
-  std::size_t bytes = writer.size();
-  for (const ByteSpan piece : message)
-    bytes += piece.size();
-  writer.reserve(bytes);
-  for (const ByteSpan piece : message)
-    writer.append(reinterpret_cast<const char*>(piece.data()), piece.size());
-}
-
-net::Payload dynamic_payload(const DynamicTarget& target, std::uint64_t call, GatherList message) {
-  auto writer = detail::call_payload(target.actor, call, {dynamic_interface, target.endpoint});
-  gather(writer, message);
-  return std::move(writer).finish();
-}
 
 // A stopped actor still shows its names, so those of each class are kept for ever.
 detail::ClassNames intern(std::string class_name, std::vector<std::string> endpoints) {
@@ -46,22 +32,27 @@ detail::ClassNames intern(std::string class_name, std::vector<std::string> endpo
 
 class DynamicBehaviour final : public detail::Behaviour {
  public:
-  DynamicBehaviour(detail::ClassNames names, std::shared_ptr<DynamicHandler> handler)
-      : names_(names), handler_(std::move(handler)) {}
+  DynamicBehaviour(detail::ClassNames names, std::shared_ptr<DynamicHandler> handler,
+                   std::shared_ptr<detail::MessageKey> key, std::uint64_t actor)
+      : names_(names), handler_(std::move(handler)), key_(std::move(key)), actor_(actor) {}
 
   std::uint64_t interface() const override { return dynamic_interface; }
   detail::ClassNames names() const override { return names_; }
-  detail::Handled handle(std::uint32_t endpoint, ByteSpan message, net::PayloadWriter&) override {
+  detail::Handled handle(std::uint32_t endpoint, ByteSpan sealed, net::PayloadWriter&) override {
     if (endpoint >= names_.endpoints.size()) {
       return {.refused = true,
               .error = Error{ErrorKind::invalid,
                              fmt::format("expected an endpoint of {}, found number {}",
                                          names_.class_name, endpoint)}};
     }
+    const std::uint64_t call = detail::HandlerFrame::current()->envelope().call;
+    const auto message = key_->open({actor_, endpoint, call}, sealed);
+    if (!message) return {.refused = true, .error = message.error()};
     detail::Handled handled{.deferred = std::make_shared<detail::DeferredReply>()};
     handled.reported = handled.deferred->awaited();
-    auto port = handled.reported ? std::make_unique<DynamicPort>(handled.deferred) : nullptr;
-    if (auto ran = handler_->handle(endpoint, message, std::move(port)); !ran)
+    auto port =
+        handled.reported ? std::make_unique<DynamicPort>(handled.deferred, key_, call) : nullptr;
+    if (auto ran = handler_->handle(endpoint, *message, std::move(port)); !ran)
       handled.error = std::move(ran).error();
     return handled;
   }
@@ -69,6 +60,8 @@ class DynamicBehaviour final : public detail::Behaviour {
  private:
   const detail::ClassNames names_;
   const std::shared_ptr<DynamicHandler> handler_;
+  const std::shared_ptr<detail::MessageKey> key_;
+  const std::uint64_t actor_;
 };
 
 }  // namespace
@@ -76,7 +69,7 @@ class DynamicBehaviour final : public detail::Behaviour {
 // A reply is a Result<void>, as the runtime's refusals are. The message follows a success.
 void DynamicPort::answer(GatherList message) {
   auto writer = detail::reply_of(Result<void>());
-  gather(writer, message);
+  key_->seal(writer, {.call = call_}, message);
   reply_->send(std::move(writer));
 }
 
@@ -88,13 +81,17 @@ std::optional<RankReply<ByteSpan>> DynamicCall::next(Instant until) {
   if (!raw || !raw->buffer.text().substr(raw->from).starts_with(success))
     return RankReply<ByteSpan>{*rank, Failure(detail::decode_reply<void>(std::move(raw)).error())};
   last_ = std::move(*raw);
-  return RankReply<ByteSpan>{*rank, last_.bytes().subspan(success.size())};
+  return RankReply<ByteSpan>{
+      *rank, key_->open({.call = pending_->id()}, last_.bytes().subspan(success.size()))};
 }
 
-DynamicActors::DynamicActors(System& system) : node_(system.node()) {}
+DynamicActors::DynamicActors(System& system, const std::string& secret)
+    : node_(system.node()), key_(std::make_shared<detail::MessageKey>(secret)) {}
 
-DynamicActors::DynamicActors(std::unique_ptr<Proc> proc)
-    : proc_(std::move(proc)), node_(proc_->node()) {}
+DynamicActors::DynamicActors(std::unique_ptr<Proc> proc, const std::string& secret)
+    : proc_(std::move(proc)),
+      node_(proc_->node()),
+      key_(std::make_shared<detail::MessageKey>(secret)) {}
 
 DynamicActors::~DynamicActors() {
   // The actors use the links, which in turn use the proc's loop.
@@ -109,7 +106,7 @@ Result<std::unique_ptr<DynamicActors>> DynamicActors::attach(AttachOptions optio
   TESON_TRY(auto proc, Proc::attach(options));
   const detail::ProcTicket& ticket = inherited->ticket;
   if (!ticket.address.empty()) peers.secret = ticket.secret;
-  std::unique_ptr<DynamicActors> actors(new DynamicActors(std::move(proc)));
+  std::unique_ptr<DynamicActors> actors(new DynamicActors(std::move(proc), peers.secret));
   actors->peers_ = std::make_unique<detail::PeerLinks>(actors->node_, actors->proc_->loop(),
                                                        ticket.address, std::move(peers));
   return actors;
@@ -119,10 +116,10 @@ void DynamicActors::host(std::uint64_t actor, std::string name, std::string clas
                          std::vector<std::string> endpoints,
                          std::shared_ptr<DynamicHandler> handler) {
   TESON_CHECK(actor >= first_actor, actor);
-  auto make = [names = intern(std::move(class_name), std::move(endpoints)),
+  auto make = [actor, key = key_, names = intern(std::move(class_name), std::move(endpoints)),
                handler =
                    std::move(handler)]() mutable -> Result<std::unique_ptr<detail::Behaviour>> {
-    return std::make_unique<DynamicBehaviour>(names, std::move(handler));
+    return std::make_unique<DynamicBehaviour>(names, std::move(handler), key, actor);
   };
   node_.host(actor, std::move(name), std::move(make), {});
 }
@@ -131,15 +128,29 @@ Result<void> DynamicActors::stop(std::uint64_t actor, Duration deadline) {
   return node_.stop_hosted(self(), actor, deadline);
 }
 
+net::Payload DynamicActors::payload_of(const DynamicTarget& target, std::uint64_t call,
+                                       GatherList message) {
+  auto writer = detail::call_payload(target.actor, call, {dynamic_interface, target.endpoint});
+  key_->seal(writer, {target.actor, target.endpoint, call}, message);
+  return std::move(writer).finish();
+}
+
 Result<std::uint64_t> DynamicActors::route_to(std::uint64_t proc) {
   return peers_ ? peers_->connect(proc) : proc;
 }
 
 Result<void> DynamicActors::send(std::uint64_t route, const net::Payload& payload, bool awaited) {
-  const Instant until = now() + full_queue_wait_max;
+  Instant until = now() + full_queue_wait_max;
   while (true) {
     auto sent = node_.send(route, payload, awaited);
     if (sent || sent.error().kind != ErrorKind::overloaded || now() >= until) return sent;
+    // Each try checksums the whole payload, so the next one waits for the queue to drain.
+    if (const auto way = node_.routes().to(route)) {
+      net::Channel& channel = *way.route->channel;
+      const std::uint64_t taken = channel.progress().taken;
+      (void)channel.flush(until);
+      if (channel.progress().taken > taken) until = now() + full_queue_wait_max;
+    }
     sleep_for(full_queue_interval);
   }
 }
@@ -147,7 +158,7 @@ Result<void> DynamicActors::send(std::uint64_t route, const net::Payload& payloa
 DynamicCall DynamicActors::call(const DynamicTarget& target, GatherList message) {
   const auto procs = target.procs;
   auto pending = node_.pending().begin({procs.begin(), procs.end()}, Instant::max());
-  const net::Payload payload = dynamic_payload(target, pending->id(), message);
+  const net::Payload payload = payload_of(target, pending->id(), message);
   for (std::size_t rank = 0; rank < procs.size(); ++rank) {
     auto route = route_to(procs[rank]);
     if (!route) {
@@ -161,11 +172,11 @@ DynamicCall DynamicActors::call(const DynamicTarget& target, GatherList message)
     if (sent || (way && sent.error().kind == ErrorKind::disconnected)) continue;
     pending->complete_at(rank, Failure(std::move(sent).error()));
   }
-  return DynamicCall(std::move(pending));
+  return {std::move(pending), key_};
 }
 
 Result<void> DynamicActors::cast(const DynamicTarget& target, GatherList message) {
-  const net::Payload payload = dynamic_payload(target, 0, message);
+  const net::Payload payload = payload_of(target, 0, message);
   Result<void> first;
   for (const std::uint64_t proc : target.procs) {
     auto sent = route_to(proc).and_then([&](auto route) { return send(route, payload, false); });

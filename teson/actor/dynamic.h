@@ -1,7 +1,8 @@
 #pragma once
 
 // Actors whose classes are known only at run time and whose messages are bytes. Bindings for other
-// languages are built on these.
+// languages are built on these. Every message is authenticated with the job's secret before a
+// handler or a caller sees it.
 
 #include <cstddef>
 #include <cstdint>
@@ -15,6 +16,7 @@
 #include <vector>
 
 #include "teson/actor/call.h"
+#include "teson/actor/internal/message_key.h"
 #include "teson/actor/proc.h"
 #include "teson/actor/system.h"
 #include "teson/base/error.h"
@@ -32,11 +34,15 @@ using GatherList = std::span<const ByteSpan>;
 /// The reply that a call waits for. Dropping it unanswered fails the call. Threads: any.
 class DynamicPort {
  public:
-  explicit DynamicPort(std::shared_ptr<detail::DeferredReply> reply) : reply_(std::move(reply)) {}
+  DynamicPort(std::shared_ptr<detail::DeferredReply> reply, std::shared_ptr<detail::MessageKey> key,
+              std::uint64_t call)
+      : reply_(std::move(reply)), key_(std::move(key)), call_(call) {}
   void answer(GatherList message);
 
  private:
   std::shared_ptr<detail::DeferredReply> reply_;
+  std::shared_ptr<detail::MessageKey> key_;
+  std::uint64_t call_;
 };
 
 /// The code of one actor. It runs, and is destroyed, on the actor's thread.
@@ -52,8 +58,8 @@ class DynamicHandler {
 /// The replies to one call, in the order of arrival. There is no deadline. One thread at a time.
 class DynamicCall {
  public:
-  explicit DynamicCall(std::shared_ptr<detail::PendingCall> pending)
-      : pending_(std::move(pending)) {}
+  DynamicCall(std::shared_ptr<detail::PendingCall> pending, std::shared_ptr<detail::MessageKey> key)
+      : pending_(std::move(pending)), key_(std::move(key)) {}
 
   /// Returns nothing at `until`, or after the last reply. The bytes are valid until the next call.
   /// Errors are those of call.h.
@@ -63,6 +69,7 @@ class DynamicCall {
 
  private:
   std::shared_ptr<detail::PendingCall> pending_;
+  std::shared_ptr<detail::MessageKey> key_;
   detail::RawReply last_;
 };
 
@@ -90,7 +97,7 @@ class DynamicActors {
   static constexpr std::uint64_t first_actor = std::uint64_t{1} << 32;
 
   /// The owner's side. The system must outlive it.
-  explicit DynamicActors(System& system);
+  DynamicActors(System& system, const std::string& secret);
   /// A proc's side, in place of Proc::attach. The caller starts proc().
   static Result<std::unique_ptr<DynamicActors>> attach(AttachOptions options, PeerOptions peers);
   ~DynamicActors();
@@ -107,18 +114,20 @@ class DynamicActors {
   /// Works like Hosting::stop.
   Result<void> stop(std::uint64_t actor, Duration deadline);
 
-  /// Both wait while a send queue is full, for a minute at most.
+  /// Both wait while a send queue is full, unless it has not moved for a minute.
   DynamicCall call(const DynamicTarget& target, GatherList message);
   /// Returns the first error; the other processes have been sent to all the same.
   Result<void> cast(const DynamicTarget& target, GatherList message);
 
  private:
-  explicit DynamicActors(std::unique_ptr<Proc> proc);
+  DynamicActors(std::unique_ptr<Proc> proc, const std::string& secret);
+  net::Payload payload_of(const DynamicTarget& target, std::uint64_t call, GatherList message);
   Result<std::uint64_t> route_to(std::uint64_t proc);
   Result<void> send(std::uint64_t route, const net::Payload& payload, bool awaited);
 
   std::unique_ptr<Proc> proc_;
   detail::Node& node_;
+  std::shared_ptr<detail::MessageKey> key_;
   std::unique_ptr<detail::PeerLinks> peers_;  ///< none in the owner
 };
 

@@ -164,6 +164,14 @@ Result<ProcMesh> Host::spawn_procs(const Shape& shape, ProcOptions options) {
                                  std::move(placement));
 }
 
+HostMesh HostMesh::of(const std::vector<Host>& hosts, const Shape& shape) {
+  TESON_CHECK(hosts.size() == shape.ranks(), hosts.size(), shape.ranks());
+  HostMesh mesh(*hosts.at(0).system_, {}, Region(shape));
+  for (const Host& host : hosts)
+    mesh.hosts_.push_back(host.link_);
+  return mesh;
+}
+
 Host HostMesh::host(std::size_t rank) const {
   return {*system_, hosts_.at(rank < size() ? region_.rank_at(rank) : hosts_.size())};
 }

@@ -196,6 +196,9 @@ class Host {
 /// Machines whose agents have joined. A light handle, as Host.
 class HostMesh : public Sliceable<HostMesh> {
  public:
+  /// Arranges hosts with agents, one for each rank of `shape`. A host may appear more than once.
+  static HostMesh of(const std::vector<Host>& hosts, const Shape& shape);
+
   std::size_t size() const { return hosts_.empty() ? 0 : region_.ranks(); }
   const Region& region() const { return region_; }
   HostMesh through(Region part) const { return {*system_, hosts_, std::move(part)}; }

@@ -1,4 +1,4 @@
-"""The message format: what arrives, what is refused, and what damaged bytes do."""
+"""The format of stored data: what arrives, what is refused, and what damaged bytes do."""
 
 import collections
 import dataclasses
@@ -15,7 +15,6 @@ import pytest
 from actor_programs import raised
 
 from teson.actor import codec
-from teson.actor.codec import encode_call
 from teson.actor.shape import Region
 
 pytestmark = pytest.mark.one_process
@@ -125,16 +124,15 @@ def test_what_is_not_data_is_refused_by_name():
     freed = torch.ones(4)
     freed.untyped_storage().resize_(0)
     for value, words in [
-        ([0, Box({"f": lambda: 0})], "a.b's argument 'x'[1]['item']['f'] (function)"),
+        ([0, Box({"f": lambda: 0})], "the result[1]['item']['f'] (function)"),
         (torch.nn.ReLU(), "(ReLU)"),
         (torch.empty(1, device="meta"), "tensor.cpu()"),
         (torch.eye(2).to_sparse(), "dense"),
         (numpy.array([print]), "dtype is object"),
-        (torch.empty(1 << 28), "1 GiB"),
         (cycle, "itself"),
         (freed, "freed"),
     ]:
-        raised(TypeError, lambda value=value: encode_call("a.b", b"", (), {"x": value}), words)
+        raised(TypeError, lambda value=value: codec.encode(value), words)
 
 
 def test_a_message_cannot_name_code():
@@ -158,8 +156,7 @@ def test_damaged_messages_raise_value_error():
     leaves = [*LEAVES, torch.ones(2, 3), torch.ones(0, 2), numpy.ones((2, 1)), numpy.int8(1)]
     for _ in range(500):
         value = random_value(dice, leaves)
-        call = codec.to_bytes(*encode_call("a.b", b"part", (value,), {"x": 1}))
-        whole, decode = dice.choice([(encoded(value), codec.decode), (call, codec.decode_call)])
+        whole, decode = encoded(value), codec.decode
         cut = memoryview(whole)[: dice.randrange(len(whole))]
         raised(ValueError, functools.partial(decode, cut))
         for _ in range(20):

@@ -6,20 +6,26 @@ import random
 import re
 import signal
 import subprocess
+import sys
 import time
 
 import pytest
-from actor_programs import finish, processes, script, start
+from actor_programs import PROGRAMS, finish, processes, script, start
 from harness import SOURCE, TINY, wait_until
 from kubernetes import Kubernetes
 from namespaces import Cluster, Machines
 from slurm import Slurm
 from sweeps import SEED
+from torchrunning import LIBRARIES, needs, write_titans_data
 
 pytestmark = pytest.mark.soak
 
 EXAMPLES = SOURCE / "examples/python"
 GRPO = EXAMPLES / "grpo.py"
+# It has three meshes, which restart separately.
+RELEASED_GRPO = SOURCE / "tests/releases/d91eebb/examples/python/grpo.py"
+# The emulated hosts have no names that Gloo could look up.
+GLOO = {"GLOO_SOCKET_IFNAME": "line", "RES_OPTIONS": "attempts:0"}
 dice = random.Random(SEED)
 
 
@@ -51,9 +57,10 @@ def rewards_of(text):
 def grpo_with_kills(case, *words, **how):
     run = start(case, *words, **how)
     marks = [f"step {step}:" for step in range(0, 70, 10)]
-    kill_each(case, run, ["trainer", "generators", "evaluator"], marks)
+    victims = ["trainer", "generators", "evaluator"] if RELEASED_GRPO in words else ["ranks"] * 2
+    kill_each(case, run, victims, marks)
     text = finish(case, run, seconds=300)
-    assert text.count("restarting") == 3, text
+    assert text.count("restarting") == len(victims), text
     return rewards_of(text)
 
 
@@ -65,7 +72,30 @@ def test_grpo_learns_on_three_seeds_and_kills_change_nothing(case):
 def test_grpo_across_network_namespaces(case):
     with Cluster(2, case.folder, apart=case.folder / "runs") as cluster:
         how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}
-        grpo_with_kills(case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", GRPO, "1", **how)
+        grpo_with_kills(
+            case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", RELEASED_GRPO, "1", **how
+        )
+
+
+@pytest.mark.parametrize("program", [GRPO, RELEASED_GRPO], ids=["current", "released"])
+def test_grpo_ends_with_the_same_reward_when_a_spare_replaces_a_host(case, program):
+    with Cluster(3, case.folder) as cluster:
+        how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh), **GLOO}}
+        words = "--hosts=n1,n2,n3", "--spares=1", "--listen=tcp:10.97.54.1:0", program
+        undisturbed = rewards_of(finish(case, start(case, *words, **how), seconds=600))
+        run = start(case, *words, **how)
+        wait_until(lambda: "step 30:" in run.text(), 600, run.text)
+        spare = spare_of(run)
+        victim = dice.choice([host for host in cluster.hosts if host != spare])
+        cluster.cut(victim)
+        cluster.kill(victim)
+        text = finish(case, run, seconds=600)
+    assert f"host '{spare}' replaces '{victim}'" in text and rewards_of(text) == undisturbed, text
+
+
+def spare_of(run):
+    wait_until(lambda: "as a spare" in run.text(), 300, run.text)
+    return re.search(r"host '(\S+)' has joined as a spare", run.text())[1]
 
 
 def test_a_host_that_is_cut_off_fails_its_calls_and_gets_no_new_procs(case):
@@ -83,7 +113,14 @@ def test_a_host_that_is_cut_off_fails_its_calls_and_gets_no_new_procs(case):
     """
     with Cluster(2, case.folder) as cluster:
         how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}
-        run = start(case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", script(case, body), **how)
+        run = start(
+            case,
+            "--hosts=n1,n2",
+            "--listen=tcp:10.97.54.1:0",
+            "--spare-timeout=1",
+            script(case, body),
+            **how,
+        )
         run.wait_text("about to hang")
         far = re.search(r"far is (\d+)", run.text())[1]
         cluster.cut("n1" if far in cluster.processes("n1") else "n2")
@@ -110,6 +147,76 @@ def test_grpo_on_kubernetes(case):
         options = "--on=kubernetes", "--nodes=2", "--image=none", "--limits=cpu=1"
         run = start(case, *options, GRPO, "1", prefix=cluster.on_near(), env=cluster.environment())
         rewards_of(finish(case, run, seconds=300))
+
+
+def test_a_spare_pod_replaces_a_lost_one(case):
+    program = case.folder / "pods.py"
+    program.write_text((PROGRAMS / "scripts/lost_pod.py").read_text())
+    with Kubernetes(3, case.folder) as cluster:
+        options = "--on=kubernetes", "--nodes=2", "--spares=1", "--image=none", "--limits=cpu=1"
+        run = start(case, *options, program, prefix=cluster.on_near(), env=cluster.environment())
+        text = finish(case, run, seconds=300)
+    lost, successor = re.search(r"(\S+) became (\S+)", text).groups()
+    assert lost != successor and f"host '{successor}' replaces '{lost}'" in text, text
+
+
+def test_torchtitan_loses_a_process_and_then_a_host_under_slurm(case):
+    write_titans_data(case)
+    variables = {name: str(value) for name, value in needs("torchtitan").items()}
+    variables |= {"RUST_LOG": "error", "HF_HUB_OFFLINE": "1"}
+    variables |= {"STEPS": "100000", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    words = [
+        EXAMPLES / "torchtitan_groups.py",
+        "--gpus=2",
+        "--",
+        PROGRAMS / "scripts/logged_titan.py",
+    ]
+    words += [
+        LIBRARIES,
+        "torchtitan",
+        "out",
+        "--checkpoint.interval=100000",
+        "--metrics.log_freq=1",
+    ]
+    words += ["--metrics.disable_color_printing"]
+
+    def steps(group, text):
+        found = re.findall(rf"\[group{group} 0\].* step: +(\d+) .*grad_norm: +(\S+)", text)
+        return [(int(step), norm) for step, norm in found]
+
+    def train_together(restarts):
+        """Groups that average their gradients report the same norm for the same step."""
+
+        def shared():
+            assert run.process.poll() is None, run.text()[-6000:]
+            assert run.text().count("restarting group") <= restarts, run.text()[-6000:]
+            since = "".join(run.text().split("restarting group 1")[restarts:])
+            return set(steps(0, since)) & set(steps(1, since))
+
+        wait_until(lambda: time.sleep(1) or len(shared()) >= 10, 600, lambda: run.text()[-6000:])
+        print(f"after {restarts} restarts, both groups train from step {min(shared())[0]}")
+
+    def pids(group):
+        return {pid for pid, words in processes(case).items() if words[-1:] == [f"group{group}"]}
+
+    with Slurm(3, case.folder) as slurm:
+        how = {"prefix": slurm.prefix, "env": variables | slurm.environment()}
+        run = start(case, "--nodes=2", "--spares=1", *words, **how)
+        spare = spare_of(run)
+        train_together(0)
+        survivors = pids(0)
+        kill_one(case, "group1")
+        train_together(1)
+        python = os.path.basename(sys.executable)
+        (node,) = (each for each in slurm.nodes if pids(1) & set(slurm.processes(each, python)))
+        slurm.kill_node(node)
+        train_together(2)
+        assert pids(0) == survivors and pids(1) <= set(slurm.processes(spare, python))
+        text = run.text()
+    run.wait(60)
+    assert re.findall(r"restarting group (\d)", text) == ["1", "1"], text
+    numbers = [step for step, _ in steps(0, text)]
+    assert numbers == sorted(set(numbers))
 
 
 def test_every_checkpoint_is_evaluated_and_kills_change_nothing(case):

@@ -52,7 +52,7 @@ def test_an_exception_reaches_the_caller_or_else_the_owner():
         probe = this_proc().spawn("probe", cls)
         error = fails(ActorError, probe.misbehave.call("raise"), "probe.py", "1 / 0")
         assert type(error.exception) is ZeroDivisionError
-        fails(ActorError, probe.misbehave.call("return code"), "the result['f']")
+        fails(ActorError, probe.misbehave.call("return a lock"), "cannot send the result", "lock")
         assert probe.echo.call_one(5).get(LONG) == 5
         probe.misbehave.broadcast("raise")
         reported(probe, 0, "1 / 0")
@@ -60,6 +60,26 @@ def test_an_exception_reaches_the_caller_or_else_the_owner():
         refusing = this_proc().spawn("refusing", cls, refuse=True)
         fails(SupervisionError, refusing.echo.call(), "no thanks")
         reported(refusing, 0, "no thanks")
+
+
+def test_sys_exit_in_a_call_ends_the_actor_and_tells_its_owner():
+    for cls in (Probe, AsyncProbe):
+        probe = this_proc().spawn("probe", cls)
+        fails(SupervisionError, probe.misbehave.call("sys.exit"), "the device is lost")
+        reported(probe, 0, "the device is lost")
+        fails(SupervisionError, probe.echo.call())
+
+
+def test_an_actor_that_fails_refuses_its_unanswered_ports():
+    class Late(Probe):
+        @teson.actor.endpoint(explicit_response_port=True)
+        def hold(self, port, divisor):
+            self.notes.append((port, 1 / divisor))
+
+    late = this_proc().spawn("late", Late)
+    for future in (late.hold.call_one(1), late.hold.call_one(0)):
+        fails(SupervisionError, future, "ZeroDivisionError")
+    reported(late, 0, "ZeroDivisionError")
 
 
 def test_a_crash_fails_its_calls_and_spares_other_procs():
@@ -134,6 +154,15 @@ def test_stopping_is_no_failure_and_ends_what_was_spawned():
     fails(SupervisionError, other.echo.call())
 
 
+def test_an_actor_may_stop_itself():
+    probe = this_proc().spawn("probe", Probe)
+    child = pid_of(probe.spawn_child.call_one().get(LONG))
+    probe.run.call(lambda: teson.actor.context().actor_instance.stop("done")).get(LONG)
+    ends(child)
+    fails(SupervisionError, probe.echo.call(), "stopped")
+    assert failures.empty()
+
+
 def test_messages_keep_their_order_and_replies_find_their_callers():
     _, sender, receiver = spawn(2)
     numbers = list(range(2000))
@@ -156,7 +185,7 @@ def test_procs_call_each_other_in_both_directions():
 
 def test_an_interrupt_does_not_lose_the_reply():
     future = this_proc().spawn("probe", Probe).echo.call_one(7)
-    with mock.patch("teson.actor.codec.decode", side_effect=KeyboardInterrupt):
+    with mock.patch("teson.actor.future.Replies._decode", side_effect=KeyboardInterrupt):
         fails(KeyboardInterrupt, future)
     assert future.get(LONG) == 7
 
@@ -167,13 +196,9 @@ def test_a_procs_environment_keeps_no_ticket():
 
 
 def test_mistakes_name_their_remedy():
-    class Local(Probe):
-        pass
-
     probe = this_proc().spawn("probe", Probe)
-    raised(TypeError, lambda: this_proc().spawn("a", Local), "top level")
     raised(TypeError, lambda: this_proc().spawn("a", dict), "subclass of teson.actor.Actor")
-    raised(TypeError, lambda: this_proc().spawn("a", Probe, print), "Probe's argument 0")
+    raised(TypeError, lambda: this_proc().spawn("a", Probe, failures), "Probe with", "SimpleQueue")
     raised(TypeError, probe.echo, "probe.echo.call")
     raised(AttributeError, lambda: probe.notes, "no @endpoint 'notes'")
     raised(ValueError, lambda: this_host().spawn_procs({"n": 0}), "per_host")

@@ -4,6 +4,8 @@ import asyncio
 import ctypes
 import os
 import subprocess
+import sys
+import threading
 import time
 
 from teson.actor import Actor, concurrent_endpoint, endpoint, this_host
@@ -21,6 +23,10 @@ class Probe(Actor):
     @endpoint
     def echo(self, value=None):
         return value
+
+    @endpoint
+    def run(self, function, *args):
+        return function(*args)
 
     @endpoint
     def pid(self):
@@ -47,7 +53,8 @@ class Probe(Actor):
             "hold the GIL": lambda: ctypes.PyDLL(None).sleep(3600),
             "exit": lambda: os._exit(3),
             "segfault": lambda: ctypes.string_at(0),
-            "return code": lambda: {"f": print},
+            "return a lock": lambda: {"f": threading.Lock()},
+            "sys.exit": lambda: sys.exit("the device is lost"),
         }[how]()
 
     @endpoint

@@ -70,9 +70,11 @@ def test_work_that_is_lost_at_exit_is_named(case):
     assert "'slow' is about to be killed" in text and "raised ZeroDivisionError" in text, text
 
 
-def test_a_missing_main_guard_is_explained_and_ends_the_program(case):
+def test_a_global_that_can_be_neither_sent_nor_imported_is_explained_and_ends_the_program(case):
     body = """
-        class Mine(Probe): pass
+        LOCK = threading.Lock()
+        class Mine(Probe):
+            def locked(self): return LOCK.locked()
         this_host().spawn_procs().spawn("mine", Mine)
         time.sleep(3600)
     """

@@ -42,9 +42,10 @@ def public_names():
 
 
 def extends(parameters, released):
-    """Later versions may only append parameters that have a default."""
+    """Later versions may only append parameters that have a default, or give one a default."""
     added = parameters[len(released) :]
-    return parameters[: len(released)] == released and all("=" in p or "*" in p for p in added)
+    kept = [old for old, new in zip(released, parameters) if old in (new, new.partition("=")[0])]
+    return kept == released and all("=" in p or "*" in p for p in added)
 
 
 def faults(released):

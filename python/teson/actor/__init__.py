@@ -1,32 +1,55 @@
 """Meshes of Python actors, with Monarch's API. The manual is docs/python_actors.md."""
 
-from . import process
-from .actor import Actor, concurrent_endpoint, endpoint
+from typing import TYPE_CHECKING
+
+from . import process, unsupported
+from .actor import Actor, Context, concurrent_endpoint, endpoint
 from .actor_mesh import Endpoint
-from .current import context, current_rank, current_size
+from .channels import Accumulator, Channel, PortReceiver, send
 from .errors import ActorError, MeshFailure, SupervisionError, unhandled_fault_hook
 from .future import Future
-from .proc_mesh import HostMesh, ProcMesh
-from .process import cluster_hosts, this_host, this_proc
+from .ports import Port
+from .proc_mesh import HostMesh, ProcMesh, default_bootstrap_cmd
+from .process import (
+    cluster_hosts,
+    context,
+    current_actor_name,
+    current_rank,
+    current_size,
+    get_or_spawn_controller,
+    shutdown_context,
+    this_host,
+    this_proc,
+)
 from .shape import Point, ValueMesh
 
 __all__ = [
+    "Accumulator",
     "Actor",
     "ActorError",
+    "Channel",
+    "Context",
     "Endpoint",
     "Future",
     "HostMesh",
     "MeshFailure",
     "Point",
+    "Port",
+    "PortReceiver",
     "ProcMesh",
     "SupervisionError",
     "ValueMesh",
     "cluster_hosts",
     "concurrent_endpoint",
     "context",
+    "current_actor_name",
     "current_rank",
     "current_size",
+    "default_bootstrap_cmd",
     "endpoint",
+    "get_or_spawn_controller",
+    "send",
+    "shutdown_context",
     "this_host",
     "this_proc",
     "unhandled_fault_hook",
@@ -34,3 +57,9 @@ __all__ = [
 
 # Programs assign to the hook's name here, so it is looked up at each failure.
 process.on_unhandled_fault = lambda failure: unhandled_fault_hook(failure)
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name):
+        # An import statement would replace the text of an AttributeError.
+        raise unsupported.missing(__name__, name, ImportError)

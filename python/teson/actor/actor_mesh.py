@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import pickle
 import random
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from . import codec, native, services
-from .codec import encode_call
+from . import native, services
 from .errors import ActorError, SupervisionError
-from .future import Future, Replies
+from .future import Failed, Future, Replies, in_thread
+from .message import encode_call
 from .shape import Mesh, Region, ValueMesh
+from .unsupported import Explained
 
 if sys.version_info >= (3, 10):
     from typing import ParamSpec
@@ -24,11 +27,13 @@ R = TypeVar("R")
 
 # Every actor has these endpoints before its own.
 BUILT_IN = ("__init__", "__supervise__", "__fail__")
+# An endpoint may have the name of one of these members of a mesh, and then hides it.
+YIELDING = frozenset({"flatten", "initialized", "rename", "split", "stop"})
 # `choose` must not advance a generator that the user has seeded.
 _random = random.Random()
 
 
-@dataclasses.dataclass(frozen=True, repr=False)
+@dataclasses.dataclass(unsafe_hash=True, repr=False)
 class ActorMesh(Mesh):
     """One actor in each of some procs. Its attributes are their endpoints."""
 
@@ -36,6 +41,13 @@ class ActorMesh(Mesh):
     _actor: int
     _procs: tuple[int, ...]
     _endpoints: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        for name in YIELDING.intersection(self._endpoints):
+            vars(self)[name] = Endpoint(self, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ActorMesh, (self._region, self._name, self._actor, self._procs, self._endpoints)
 
     def __getattr__(self, name: str) -> Endpoint[..., Any]:
         if name.startswith("__") or "_endpoints" not in vars(self):
@@ -47,7 +59,12 @@ class ActorMesh(Mesh):
         vars(self)[name] = found
         return found
 
-    def stop(self) -> Future[None]:
+    @functools.cached_property
+    def initialized(self) -> Future[None]:
+        """Is ready at once, since `spawn` has waited for the actors' mailboxes."""
+        return in_thread(lambda: None)
+
+    def stop(self, reason: str = "") -> Future[None]:
         """Ends the actors after the messages sent so far, and then all that they have spawned."""
         procs = [self._procs[rank] for rank in self._region.ranks()]
         return agents(procs).stop_actor._call_survivors(self._actor)
@@ -56,16 +73,17 @@ class ActorMesh(Mesh):
         return f"ActorMesh({self._name!r}, {self.sizes})"
 
 
-class Endpoint(Generic[P, R]):
+class Endpoint(Explained, Generic[P, R]):
     """One endpoint of a mesh. Arguments are copied before a method of this class returns."""
 
     def __init__(self, mesh: ActorMesh, name: str) -> None:
         self._name = f"{mesh._name}.{name}"
+        self._origin = mesh, name
         self._whole = Region.whole(mesh.sizes)
         self._procs = [mesh._procs[rank] for rank in mesh._region.ranks()]
         self._address = mesh._actor, len(BUILT_IN) + mesh._endpoints.index(name)
         self._target = native.target(self._procs, *self._address)
-        self._part = codec.to_bytes(*codec.encode(tuple(mesh._region)))
+        self._part = pickle.dumps(tuple(mesh._region))
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[ValueMesh[R]]:
         """Calls all ranks. It fails as soon as one does, since the others may wait for that one."""
@@ -97,6 +115,15 @@ class Endpoint(Generic[P, R]):
             raise services.fork_error()
         if error := native.cast(self._target, *encode_call(self._name, self._part, args, kwargs)):
             raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Endpoint, self._origin
+
+    def _any_rank(self) -> Endpoint[P, R]:
+        chosen: Endpoint[P, R] = Endpoint(*self._origin)
+        chosen._procs = [_random.choice(self._procs)]
+        chosen._target = native.target(chosen._procs, *self._address)
+        return chosen
 
     def _call_survivors(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[None]:
         """Calls all ranks, and leaves the dead ones to their supervisor."""
@@ -131,5 +158,5 @@ def _service(name: str, actor: int, procs: Sequence[int]) -> ActorMesh:
 
 def _raise_actor_error(arrived: list[tuple[int, object]]) -> None:
     for _, value in arrived:
-        if isinstance(value, ActorError):
-            raise value
+        if isinstance(value, Failed) and isinstance(value.error, ActorError):
+            raise value.error

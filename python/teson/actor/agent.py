@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-import threading
-from typing import Any
+from typing import Any, Callable
 
 from . import native, services
-from .actor import Actor, concurrent_endpoint, endpoint
+from .actor import Actor, ActorInstance, concurrent_endpoint, endpoint
 from .actor_mesh import ActorMesh, controller
-from .current import ActorInstance
 from .errors import MeshFailure
+from .future import in_thread
 from .hosting import HostedActor, hosted
+from .message import script
+from .proc_mesh import ProcMesh
 from .shape import Point
 
 # Whoever asks for a stop has the timeout.
@@ -21,14 +20,17 @@ FOREVER_SECONDS = 1e9
 
 class Agent(Actor):
     @endpoint
-    def spawn(self, mesh: ActorMesh, class_name: str, arguments: bytes) -> None:
-        rank = Point(mesh._procs.index(services.own_proc), mesh.sizes)
-        instance = ActorInstance(mesh._name, mesh._actor, rank)
+    def spawn(
+        self, mesh: ActorMesh, class_name: str, arguments: bytes, program: script.Program
+    ) -> None:
+        script.adopt(program)
+        rank = Point(mesh._procs.index(services.own_proc), mesh.extent)
+        instance = ActorInstance(mesh._name, mesh._actor, rank, ProcMesh(mesh._region, mesh._procs))
         HostedActor(instance, class_name, mesh._endpoints).start(arguments)
 
     @concurrent_endpoint
     async def stop_actor(self, actor: int) -> None:
-        await control_in_thread("stop_actor", actor=actor, seconds=FOREVER_SECONDS)
+        await in_thread(native.control, "stop_actor", actor=actor, seconds=FOREVER_SECONDS)
         await controller().stopped.call_one((services.own_proc, actor))
 
     @endpoint
@@ -36,16 +38,11 @@ class Agent(Actor):
         if actor := hosted.get(owner):
             actor.report(failure)
 
+    @endpoint
+    def apply(self, function: Callable[..., Any], *args: object) -> Any:
+        """Runs a function that does not block, in the order of the messages."""
+        return function(*args)
 
-def control_in_thread(operation: str, **request: object) -> asyncio.Future[Any]:
-    """Starts `native.control`. Python would wait at exit for the threads of asyncio.to_thread."""
-    done: concurrent.futures.Future[Any] = concurrent.futures.Future()
-
-    def run() -> None:
-        try:
-            done.set_result(native.control(operation, **request))
-        except RuntimeError as error:
-            done.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return asyncio.wrap_future(done)
+    @concurrent_endpoint
+    async def run(self, function: Callable[..., Any], *args: object) -> Any:
+        return await in_thread(function, *args)

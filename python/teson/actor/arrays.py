@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import itertools
 import math
 import mmap
 import re
 from typing import Any, NamedTuple
 
+# The runtime's limit is 64 GiB, including its own header.
+MESSAGE_BYTES_MAX = (64 << 30) - 1024
+# Bytes and their size, or a gather list and its negative length, as messages.cpp takes them.
+Message = tuple[Any, int]
+
 _HUGE_PAGE_BYTES = 2 << 20
-_NUMPY_DTYPE = re.compile(r"[<>|][biufcSUmM][1-9]\d*(\[\w+\])?")
+NUMPY_DTYPE = re.compile(r"[<>|][biufcSUmM][1-9]\d*(\[\w+\])?")
 
 # The address space. Slicing it is many times faster than asking ctypes for each message's view.
 MEMORY = memoryview((ctypes.c_char * (1 << 62)).from_address(0)).cast("B")
@@ -32,13 +38,40 @@ def from_bytes(data: bytes) -> Block:
     return Block(ctypes.c_size_t.from_buffer(ctypes.c_char_p(data)).value, len(data), data)
 
 
-def from_tensor(tensor: Any) -> tuple[tuple[object, ...], Block]:
-    """Returns what `to_tensor` takes besides the elements, and the elements."""
+def gather(pieces: list[Any]) -> Message:
+    """Joins bytes and Blocks, without copying the Blocks."""
+    with contextlib.suppress(TypeError):
+        data = b"".join(pieces)
+        return data, len(data)
+    blocks: list[Block] = []
+    for cls, run in itertools.groupby(pieces, type):
+        alike = list(run)
+        blocks += alike if cls is Block else [from_bytes(b"".join(alike))]
+    if (size := sum(block.size for block in blocks)) > MESSAGE_BYTES_MAX:
+        raise TypeError(f"{size:,} bytes are more than 64 GiB; use teson.rdma.RDMABuffer")
+    words: Any = (ctypes.c_uint64 * (2 * len(blocks)))(*(n for block in blocks for n in block[:2]))
+    words.blocks = blocks
+    return words, -len(blocks)
+
+
+def to_bytes(message: Any, size: int) -> bytes:
+    """Copies a Message into one piece."""
+    if size >= 0:
+        return bytes(message)
+    return b"".join(MEMORY[block.address : block.address + block.size] for block in message.blocks)
+
+
+def is_dense(tensor: Any) -> bool:
     import torch
 
+    return tensor.layout == torch.strided and not tensor.is_quantized and not tensor.is_nested
+
+
+def from_tensor(tensor: Any) -> tuple[tuple[object, ...], Block]:
+    """Returns what `to_tensor` takes besides the elements, and the elements."""
     if tensor.device.type != "cpu":
         raise TypeError(f"it is on {tensor.device}; send tensor.cpu()")
-    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_nested:
+    if not is_dense(tensor):
         raise TypeError("it is sparse, quantized or nested; send dense tensors")
     if tensor.numel() and not tensor.untyped_storage().nbytes():
         raise TypeError("its storage has been freed, as FSDP does; send a gathered copy")
@@ -46,11 +79,13 @@ def from_tensor(tensor: Any) -> tuple[tuple[object, ...], Block]:
     return (dense.dtype, tuple(dense.shape)), Block(dense.data_ptr(), dense.nbytes, dense)
 
 
-def to_tensor(data: memoryview, dtype: Any, shape: tuple[int, ...]) -> Any:
+def to_tensor(
+    data: memoryview, dtype: Any, shape: tuple[int, ...], requires_grad: bool = False
+) -> Any:
     import torch
 
     _check_size(data, dtype.itemsize, shape)
-    tensor = torch.empty(shape, dtype=dtype, device="cpu")
+    tensor = torch.empty(shape, dtype=dtype, device="cpu", requires_grad=requires_grad)
     _fill(tensor.data_ptr(), data)
     return tensor
 
@@ -74,7 +109,7 @@ def from_array(array: Any) -> tuple[tuple[object, ...], Block]:
     import numpy
 
     dense = numpy.asarray(array, order="C")
-    if not _NUMPY_DTYPE.fullmatch(dense.dtype.str):
+    if not NUMPY_DTYPE.fullmatch(dense.dtype.str):
         raise TypeError(f"its dtype is {dense.dtype}; send arrays of numbers, strings or times")
     return (dense.dtype.str, dense.shape), Block(dense.ctypes.data, dense.nbytes, dense)
 
@@ -82,7 +117,7 @@ def from_array(array: Any) -> tuple[tuple[object, ...], Block]:
 def to_array(data: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
     import numpy
 
-    if not _NUMPY_DTYPE.fullmatch(dtype):
+    if not NUMPY_DTYPE.fullmatch(dtype):
         raise ValueError(f"expected a NumPy dtype without objects, found {dtype!r}")
     _check_size(data, numpy.dtype(dtype).itemsize, shape)
     array = numpy.empty(shape, dtype)

@@ -1,18 +1,14 @@
-"""The format of messages: data, never code.
+"""The format of what `teson launch` stores and sends: data, never code.
 
 A value is a tag byte and a little-endian 64-bit word, which is the value itself, the number of
 bytes that follow, or the number of values that follow. Other types are an `x` with two values: the
 name of a builder in this file, and its arguments; then come the bytes of an array. Decoding imports
 no module that a message names, and runs no constructor of the user's.
-
-A reply is one value. A call starts with three counts: the bytes of the addressed slice, which
-follow, and the positional and keyword arguments, which follow as values and as names with values.
 """
 
 from __future__ import annotations
 
 import collections
-import ctypes
 import dataclasses
 import datetime
 import enum
@@ -24,14 +20,12 @@ from collections.abc import Iterable
 from typing import Any, Callable
 
 from . import arrays, names
+from .arrays import to_bytes as to_bytes
 
-# The runtime's limit is 1 GiB, including its own header.
-MESSAGE_BYTES_MAX = (1 << 30) - 1024
 _INLINE_BYTES_MAX = 16 << 10
 
 _WORD, _REAL = struct.Struct("<cq"), struct.Struct("<cd")
 _pack, _unpack, _HEAD_BYTES = _WORD.pack, _WORD.unpack_from, _WORD.size
-_CALL = struct.Struct("<III")
 _NONE = _pack(b"n", 0)
 _TAG_OF: dict[type, bytes] = {tuple: b"t", list: b"l", set: b"e", frozenset: b"z"}
 _COLLECTION_OF = {tag: cls for cls, tag in _TAG_OF.items()}
@@ -45,38 +39,14 @@ class _Unsendable(Exception):
         self.path: list[object] = []
 
 
-def encode(value: object) -> tuple[Any, int]:
-    """Returns a reply as messages.cpp takes it. It may point into the value's tensors."""
+def encode(value: object) -> arrays.Message:
+    """Returns the arguments of `to_bytes`. They may point into the value's tensors."""
     pieces: list[Any] = []
     try:
         _write(value, pieces)
     except (_Unsendable, RecursionError) as error:
         raise _refusal(error, "the result") from None
-    return _join(pieces, "the result")
-
-
-def encode_call(
-    name: str, part: bytes, args: tuple[object, ...], kwargs: dict[str, Any]
-) -> tuple[Any, int]:
-    """Works like `encode`. `part` is the encoded slice, or empty for the whole mesh."""
-    pieces = [_CALL.pack(len(part), len(args), len(kwargs)), part]
-    key: int | str
-    try:
-        for key in range(len(args)):
-            _write(args[key], pieces)
-        for key in kwargs:
-            _write(key, pieces)
-            _write(kwargs[key], pieces)
-    except (_Unsendable, RecursionError) as error:
-        raise _refusal(error, f"{name}'s argument {key!r}") from None
-    return _join(pieces, name)
-
-
-def to_bytes(message: Any, size: int) -> bytes:
-    """Copies what `encode` has returned into one piece."""
-    if size >= 0:
-        return bytes(message)
-    return b"".join(ctypes.string_at(block.address, block.size) for block in message.blocks)
+    return arrays.gather(pieces)
 
 
 def decode(data: memoryview) -> Any:
@@ -86,31 +56,8 @@ def decode(data: memoryview) -> Any:
     except Exception as error:
         raise ValueError(f"cannot decode a message: {error}") from error
     if end != len(data):
-        raise _wrong_end(end, data)
+        raise ValueError(f"cannot decode a message: it ends after {end} of {len(data)} bytes")
     return value
-
-
-def decode_call(data: memoryview) -> tuple[bytes, list[Any], dict[str, Any]]:
-    args, kwargs = [], {}
-    try:
-        part_bytes, positional, named = _CALL.unpack_from(data)
-        at = _CALL.size + part_bytes
-        part = bytes(data[_CALL.size : at]) if part_bytes else b""
-        for _ in range(positional):
-            value, at = _read(data, at)
-            args.append(value)
-        for _ in range(named):
-            key, at = _read(data, at)
-            kwargs[key], at = _read(data, at)
-    except Exception as error:
-        raise ValueError(f"cannot decode a message: {error}") from error
-    if at != len(data):
-        raise _wrong_end(at, data)
-    return part, args, kwargs
-
-
-def _wrong_end(end: int, data: memoryview) -> ValueError:
-    return ValueError(f"cannot decode a message: it ends after {end} of {len(data)} bytes")
 
 
 def _refusal(error: Exception, subject: str) -> TypeError:
@@ -118,29 +65,6 @@ def _refusal(error: Exception, subject: str) -> TypeError:
         return TypeError(f"cannot send {subject}: it contains itself, or is nested too deeply")
     place = "".join(f"[{key!r}]" for key in error.path)
     return TypeError(f"cannot send {subject}{place} ({error.kind}): {error.remedy}")
-
-
-def _join(pieces: list[Any], subject: str) -> tuple[Any, int]:
-    try:
-        data = b"".join(pieces)
-    except TypeError:  # Some are Blocks.
-        return _gather_list(pieces, subject)
-    return (data, len(data)) if len(data) <= MESSAGE_BYTES_MAX else _gather_list([data], subject)
-
-
-def _gather_list(pieces: list[Any], subject: str) -> tuple[Any, int]:
-    blocks, start = [], 0
-    for index, piece in enumerate(pieces):
-        if type(piece) is arrays.Block:
-            blocks += [arrays.from_bytes(b"".join(pieces[start:index])), piece]
-            start = index + 1
-    blocks.append(arrays.from_bytes(b"".join(pieces[start:])))
-    blocks = [block for block in blocks if block.size]
-    if (size := sum(block.size for block in blocks)) > MESSAGE_BYTES_MAX:
-        raise TypeError(f"cannot send {subject}: {size:,} bytes; send parts of less than 1 GiB")
-    words: Any = (ctypes.c_uint64 * (2 * len(blocks)))(*(n for block in blocks for n in block[:2]))
-    words.blocks = blocks
-    return words, -len(blocks)
 
 
 def _write(value: Any, out: list[Any]) -> None:
@@ -218,16 +142,12 @@ def _take_apart(value: Any) -> tuple[str, Iterable[object], arrays.Block | None]
         return "shape", value, None
     if library == "numpy" and (cls is module.ndarray or isinstance(value, module.generic)):
         return ("array" if cls is module.ndarray else "scalar", *arrays.from_array(value))
-    raise TypeError(
-        "messages carry only data; use built-in containers, dataclasses, tensors, arrays or meshes"
-    )
+    raise TypeError("it is not data; use built-in containers, dataclasses, tensors or arrays")
 
 
 def _other_attributes(value: object, fields: dict[str, object]) -> dict[str, object]:
     """Returns what `__post_init__` or later code has added to a dataclass, except for caches."""
     cls = type(value)
-    if cls.__module__.startswith("teson.actor."):  # A mesh caches its endpoints.
-        return {}
     return {
         name: item
         for name, item in getattr(value, "__dict__", {}).items()

@@ -8,12 +8,13 @@ import itertools
 import json
 import os
 import sys
+from typing import Any
 
 from . import native, services
 from .actor import Actor, concurrent_endpoint, endpoint
 from .actor_mesh import ActorMesh, agents
-from .agent import control_in_thread
 from .errors import SupervisionError
+from .future import in_thread
 from .ownership import PROC, Address, Ownership
 from .proc_mesh import HostMesh, ProcMesh
 from .shape import Region
@@ -25,24 +26,36 @@ _PROC_MAIN = (
 
 
 class Controller(Actor):
-    def __init__(self, main: tuple[str, str | None] | None) -> None:
-        """`main` is the main script's path and package, unless Python runs without one."""
-        self._main = main
+    def __init__(self, options: dict[str, Any]) -> None:
+        """`options` are those of `teson run`."""
+        self._options = options
         self._tree = Ownership((services.MAIN_PROC, services.MAIN))
         self._actor_ids = itertools.count(services.FIRST_USER_ACTOR)
         self._meshes: dict[tuple[int, ...], str] = {}  # the names of proc meshes, by their procs
         self._host_count: int | None = None
+        self._address = "127.0.0.1"
+        self._hosts = {services.MAIN_PROC: os.uname().nodename}  # by proc
 
-    @concurrent_endpoint
-    async def joined_hosts(self) -> HostMesh | None:
-        """Returns None if they are not all there after a short wait."""
+    @endpoint
+    def address(self) -> str:
+        """Returns the address at which the other hosts reach this one."""
+        return self._address
+
+    @endpoint
+    def hosts_of(self, procs: tuple[int, ...]) -> dict[int, str]:
+        return {proc: self._hosts.get(proc, "") for proc in procs}
+
+    @endpoint
+    def joined_hosts(self) -> HostMesh | None:
+        """Returns None until they are all there."""
         if self._host_count is None:
-            wanted = json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}"))
             programs = str((native.PACKAGE / "bin").resolve())
-            self._host_count = native.control("launch", programs=programs, **wanted)
+            self._host_count, self._address = native.control(
+                "launch", programs=programs, python=sys.executable, **self._options
+            )
         if not self._host_count:
             return HostMesh(Region.whole({"hosts": 1}), services.MAIN_PROC)
-        joined = await control_in_thread("wait_for_hosts", seconds=0.2)
+        joined = native.control("hosts_joined")
         return HostMesh(Region.whole({"hosts": self._host_count}), None) if joined else None
 
     @endpoint
@@ -51,17 +64,19 @@ class Controller(Actor):
         hosts: HostMesh,
         per_host: dict[str, int],
         name: str,
-        env: dict[str, str],
+        envs: list[dict[str, str]],
         owner: Address,
-    ) -> ProcMesh:
+    ) -> ProcMesh | None:
+        """Returns None while a lost host awaits a spare. `envs` has one entry, or one per rank."""
         self._check_lives(owner)
         if twice := hosts.sizes.keys() & per_host.keys():
             raise ValueError(f"per_host: the hosts have a dimension {min(twice)!r}; rename yours")
         candidates = itertools.chain([name], (f"{name}-{n}" for n in itertools.count(2)))
         name = next(each for each in candidates if each not in self._meshes.values())
         sizes = {**hosts.sizes, **per_host}
-        program = {"main": self._main, "argv": sys.argv, "path": sys.path, "cwd": os.getcwd()}
-        procs = native.control(
+        program = {"argv": sys.argv, "path": sys.path, "cwd": os.getcwd()}
+        own = {"TESON_ACTOR_PROGRAM": json.dumps(program, default=str)}
+        started = native.control(
             "spawn_procs",
             name=name,
             hosts=hosts._region if hosts._beside is None else None,
@@ -69,8 +84,12 @@ class Controller(Actor):
             per_host=per_host if hosts._beside is None else sizes,
             # The last word is for people who read the process list.
             command=[sys.executable, "-u", "-c", _PROC_MAIN, str(native.PACKAGE.parent), name],
-            environment={**env, "TESON_ACTOR_PROGRAM": json.dumps(program, default=str)},
+            environments=[{**env, **own} for env in envs],
         )
+        if not started:
+            return None
+        procs = dict(started)
+        self._hosts.update(procs)
         mesh = ProcMesh(Region.whole(sizes), tuple(procs))
         self._meshes[mesh._procs] = name
         self._tree.add(owner, mesh, name, [(proc, PROC) for proc in procs])
@@ -115,5 +134,7 @@ class Controller(Actor):
                 # An orphan may hang, so nobody waits for it.
                 agents([proc]).stop_actor.call_one(actor)
         self._meshes = {mesh: name for mesh, name in self._meshes.items() if procs.isdisjoint(mesh)}
+        for proc in procs:
+            self._hosts.pop(proc, None)
         if procs:
-            await control_in_thread("stop_procs", procs=list(procs))
+            await in_thread(native.control, "stop_procs", procs=list(procs))

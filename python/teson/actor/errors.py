@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import builtins
+import contextlib
 import dataclasses
 import os
 import traceback
+
+from . import message
 
 
 class ActorError(Exception):
     """An endpoint raised an exception. The message has its traceback, and the actor lives on.
 
-    `exception` stands in for the original: it has the same text, and the nearest class that is
-    built in or SupervisionError.
+    `exception` is a copy of the original. If that cannot be pickled, it has the same text, and the
+    nearest class that is built in.
     """
 
     exception: BaseException
@@ -59,6 +62,8 @@ class Raised:
     builtin: str | None
     text: str
     report: str
+    original: bytes = b""
+    is_wrapped: bool = True  # in an ActorError
 
     @staticmethod
     def of(error: BaseException, where: str) -> Raised:
@@ -71,14 +76,18 @@ class Raised:
         if frames:
             report += "\n" + "".join(trace.format()).rstrip()
         builtin = next(cls for cls in type(error).__mro__ if _KNOWN.get(cls.__name__) is cls)
-        return Raised(builtin.__name__, str(trace), report)
+        original = b""
+        with contextlib.suppress(TypeError):
+            original = message.dumps(error)
+        return Raised(builtin.__name__, str(trace), report, original)
 
-    def error(self) -> Exception:
+    def error(self) -> BaseException:
         if self.builtin is None:
             return SupervisionError(self.report)
         error = ActorError(self.report)
-        try:
+        error.exception = Exception(self.text)
+        with contextlib.suppress(TypeError):  # UnicodeDecodeError and others take more arguments.
             error.exception = _KNOWN.get(self.builtin, Exception)(self.text)
-        except TypeError:  # UnicodeDecodeError and a few others take more arguments.
-            error.exception = Exception(self.text)
-        return error
+        with contextlib.suppress(Exception):
+            error.exception = message.decode(self.original)
+        return error if self.is_wrapped else error.exception

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import ctypes
 import math
 import threading
 import time
 import weakref
 from collections.abc import Generator
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any, Callable, Generic, NamedTuple, TypeVar
 
-from . import codec, native
+from . import message, native
 from .arrays import MEMORY
 from .errors import Raised, SupervisionError
 
@@ -22,15 +23,21 @@ R = TypeVar("R")
 _BRIEF_SECONDS = 250e-6
 
 
+class Failed(NamedTuple):
+    """An error in place of a reply. An endpoint may also return an exception as its value."""
+
+    error: BaseException
+
+
 class Replies:
-    """What has arrived for one call: (rank, value or exception), in the order of arrival."""
+    """What has arrived for one call: (rank, value or Failed), in the order of arrival."""
 
     __slots__ = ("name", "size", "arrived", "failure", "handle", "lock", "_last")
 
     def __init__(self, handle: int, name: str, size: int) -> None:
         self.handle, self.name, self.size = handle, name, size
         self.arrived: list[tuple[int, Any]] = []
-        self.failure: Exception | None = None
+        self.failure: BaseException | None = None
         self.lock = threading.Lock()
         self._last = native.Arrival()
 
@@ -54,16 +61,16 @@ class Replies:
 
     def _decode(self, data: memoryview, is_error: int) -> Any:
         if is_error:
-            return SupervisionError(f"{self.name}: {str(data, errors='replace')}")
+            return Failed(SupervisionError(f"{self.name}: {str(data, errors='replace')}"))
         try:
-            value = codec.decode(data)
-        except ValueError as error:
-            return ValueError(f"{self.name}: {error}")
-        return value.error() if type(value) is Raised else value
+            value = message.decode(data)
+        except Exception as error:
+            return Failed(ValueError(f"{self.name}: cannot unpickle the result: {error!r}"))
+        return Failed(value.error()) if type(value) is Raised else value
 
     def _add(self, rank: int, value: Any) -> None:
-        if self.failure is None and isinstance(value, Exception):
-            self.failure = value
+        if self.failure is None and type(value) is Failed:
+            self.failure = value.error
         self.arrived.append((rank, value))
         if len(self.arrived) == self.size:
             handle, self.handle = self.handle, 0
@@ -104,6 +111,13 @@ class Future(Generic[R]):
         yield from self._wait(asyncio.get_running_loop())
         return self._result()
 
+    def result(self, timeout: float | None = None) -> R:
+        """Is another name for `get`."""
+        return self.get(timeout)
+
+    def as_asyncio(self) -> asyncio.Future[R]:
+        return asyncio.ensure_future(self)
+
     def _wait(self, loop: asyncio.AbstractEventLoop) -> Generator[Any, None, None]:
         waker = _wakers.get(id(loop)) or _wakers.setdefault(id(loop), _Waker(loop))
         yield  # Other tasks get a turn, even if the reply is there.
@@ -143,9 +157,39 @@ class Future(Generic[R]):
         if self._combine:
             return self._combine(replies.arrived)
         value: R = replies.arrived[self._count - 1][1]
-        if isinstance(value, Exception):
-            raise value
+        if isinstance(value, Failed):
+            raise value.error
         return value
+
+
+class _ThreadFuture(Future[R]):
+    def __init__(self, done: concurrent.futures.Future[R]) -> None:
+        self._done = done
+
+    def get(self, timeout: float | None = None) -> R:
+        if not concurrent.futures.wait([self._done], timeout).done:
+            raise TimeoutError(f"no result within {timeout:g} s")
+        return self._done.result()
+
+    def __await__(self) -> Generator[Any, None, R]:
+        return asyncio.wrap_future(self._done).__await__()
+
+
+def in_thread(function: Callable[..., R], /, *args: object, **kwargs: object) -> Future[R]:
+    """Starts the function. Python would wait at exit for the threads of asyncio.to_thread."""
+    done: concurrent.futures.Future[R] = concurrent.futures.Future()
+    done.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            done.set_result(function(*args, **kwargs))
+        except Exception as error:
+            done.set_exception(error)
+        except BaseException as error:  # It must not end the actor that awaits it.
+            done.set_exception(RuntimeError(repr(error)))
+
+    threading.Thread(target=run, daemon=True).start()
+    return _ThreadFuture(done)
 
 
 class _Waker:

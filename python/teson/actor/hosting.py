@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import functools
 import inspect
 import os
 import queue
-import sys
 import threading
 import traceback
 from collections.abc import Coroutine
 from typing import Any, Callable
 
-from . import codec, names, native, services
-from .actor import endpoints_of
+from . import message, native, ports, services
+from .actor import ActorInstance, endpoints_of, running
 from .actor_mesh import BUILT_IN
-from .arrays import MEMORY
-from .current import ActorInstance, running
+from .arrays import MEMORY, Message
 from .errors import MeshFailure, Raised, SupervisionError
+from .message import script
 
 _INIT, _SUPERVISE, _FAIL = range(len(BUILT_IN))
 _GIL_STATE_LOCKED = 0
@@ -47,17 +47,22 @@ class HostedActor:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._supervising: asyncio.Lock | None = None
+        self._takes_port: set[int] = set()
+        self._unanswered: dict[int, int | None] = {}  # the calls of explicit ports, by their keys
 
     @property
     def name(self) -> str:
         return self._instance.name
 
     def start(self, arguments: bytes) -> None:
-        name, actor, _ = self._instance
+        actor = self._instance.actor_id
         hosted[actor] = self
-        shown = self._class_name.partition(":")[2]
         native.control(
-            "host_actor", actor=actor, name=name, class_name=shown, endpoints=self._names
+            "host_actor",
+            actor=actor,
+            name=self.name,
+            class_name=self._class_name,
+            endpoints=self._names,
         )
         self._send_self(_INIT, (arguments, len(arguments)))
 
@@ -66,7 +71,7 @@ class HostedActor:
         if self._loop:
             self._start_task(self._run_async(_SUPERVISE, (b"", (failure,), {}), None, None))
         else:
-            self._send_self(_SUPERVISE, codec.encode_call("__supervise__", b"", (failure,), {}))
+            self._send_self(_SUPERVISE, message.encode_call("__supervise__", b"", (failure,), {}))
 
     def handle(self, endpoint: int, data: memoryview, port: int | None) -> str | None:
         """Returns the report of an exception, if there was one."""
@@ -75,10 +80,16 @@ class HostedActor:
             return self._failure
         try:
             if endpoint == _INIT:
-                self._load_class()
-            message = part, args, kwargs = codec.decode_call(data)
+                with script.loading:
+                    part, (cls, *args), kwargs = message.decode(data)
+                self._load_class(cls)
+            else:
+                part, args, kwargs = message.decode(data)
+            if endpoint in self._takes_port:
+                args = [self._open_port(port), *args]
+                port = None
             if self._loop:
-                return self._hand_to_loop(endpoint, message, port)
+                return self._hand_to_loop(endpoint, (part, args, kwargs), port)
             running.set((self._instance, part))
             result = self._methods[endpoint](*args, **kwargs)
             if port:
@@ -97,11 +108,27 @@ class HostedActor:
             traceback.print_exc()
         if self._loop:
             self._loop.call_soon_threadsafe(self._loop.stop)
+        for key in self._unanswered.copy():
+            self._refuse(self._close_port(key))
         self._object = None
         self._methods.clear()
 
-    def _load_class(self) -> None:
-        cls = self._class = names.find_class(self._class_name, may_import=True)
+    def _open_port(self, port: int | None) -> ports.Port[Any]:
+        key = next(ports.keys)
+        self._unanswered[key] = port
+        ports.sinks[key] = functools.partial(self._answer_port, key)
+        return ports.Port(services.own_proc, key)
+
+    def _answer_port(self, key: int, data: bytes) -> None:
+        if port := self._close_port(key):
+            native.answer(port, data, len(data))
+
+    def _close_port(self, key: int) -> int | None:
+        ports.sinks.pop(key, None)
+        return self._unanswered.pop(key, None)
+
+    def _load_class(self, cls: type) -> None:
+        self._class = cls
         if BUILT_IN + endpoints_of(cls) != self._names:
             raise TypeError(
                 f"{cls.__name__} has other endpoints here; run the same code on all hosts, "
@@ -119,6 +146,8 @@ class HostedActor:
         for index in range(len(BUILT_IN), len(self._names)):
             # An instance attribute may have the name of an endpoint.
             self._methods[index] = getattr(self._class, self._names[index]).__get__(self._object)
+            if vars(self._methods[index]).get("takes_response_port"):
+                self._takes_port.add(index)
 
     def _verdict(self, failure: MeshFailure) -> Any:
         return hasattr(self._object, "__supervise__") and self._object.__supervise__(failure)
@@ -138,12 +167,12 @@ class HostedActor:
         error = SupervisionError(self._failure) if self._failure else None
         return hasattr(self._object, "__cleanup__") and self._object.__cleanup__(error)
 
-    def _hand_to_loop(self, endpoint: int, message: Any, port: int | None) -> str | None:
+    def _hand_to_loop(self, endpoint: int, call: Any, port: int | None) -> str | None:
         if getattr(self._methods[endpoint], "is_concurrent_endpoint", False):
-            self._start_task(self._run_async(endpoint, message, port, None))
+            self._start_task(self._run_async(endpoint, call, port, None))
             return None
         outcome: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-        self._start_task(self._run_async(endpoint, message, port, outcome))
+        self._start_task(self._run_async(endpoint, call, port, outcome))
         return outcome.get()
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -156,7 +185,7 @@ class HostedActor:
     async def _run_async(
         self,
         endpoint: int,
-        message: Any,
+        call: Any,
         port: int | None,
         outcome: queue.SimpleQueue[str | None] | None,
     ) -> None:
@@ -166,7 +195,7 @@ class HostedActor:
         try:
             if self._failure:
                 raise asyncio.CancelledError
-            part, args, kwargs = message
+            part, args, kwargs = call
             running.set((self._instance, part))
             result = await _awaited(self._methods[endpoint](*args, **kwargs))
             if port:
@@ -179,9 +208,8 @@ class HostedActor:
         self._tasks.remove(task)
         if outcome:
             outcome.put(report)
-        elif report and not port:
+        elif report and self._failure:
             # The mailbox must move on to the message that ends the actor.
-            self._send_self(_FAIL, (b"", 0))
             for other in self._tasks:
                 other.cancel()
 
@@ -199,27 +227,34 @@ class HostedActor:
             _answer(port, Raised(None, "", f"actor '{self._instance.name}' has ended: {why}"))
 
     def _raised(self, endpoint: int, error: BaseException, port: int | None) -> str:
-        name, _, point = self._instance
-        raised = Raised.of(error, f"{name}.{self._names[endpoint]} (rank {point.rank})")
-        if port:
+        where = f"{self.name}.{self._names[endpoint]} (rank {self._instance.rank.rank})"
+        raised = Raised.of(error, where)
+        # Others, such as SystemExit, end the actor even if somebody waits for the reply.
+        if port and isinstance(error, (Exception, asyncio.CancelledError)):
             _answer(port, raised)
-        elif not self._failure:
+            return raised.report
+        if not self._failure:
             self._failure = raised.report
             # An owner that is stopping this actor, or is ending, is no longer told.
-            warn(raised.report.partition("\n")[0])
+            services.warn(raised.report.partition("\n")[0])
+            # The runtime ends the actor by itself only if a broadcast fails within `handle`.
+            is_concurrent = getattr(self._methods.get(endpoint), "is_concurrent_endpoint", False)
+            if (
+                port
+                or endpoint in self._takes_port
+                or is_concurrent
+                or (self._loop and endpoint == _SUPERVISE)
+            ):
+                self._send_self(_FAIL, (b"", 0))
+        self._refuse(port)
         return raised.report
 
-    def _send_self(self, endpoint: int, message: tuple[Any, int]) -> None:
-        native.cast(native.target([services.own_proc], self._instance.actor_id, endpoint), *message)
-
-
-def warn(line: str) -> None:
-    with contextlib.suppress(AttributeError, OSError, ValueError):
-        sys.stderr.write(f"teson: {line}\n")
+    def _send_self(self, endpoint: int, call: Message) -> None:
+        native.cast(native.target([services.own_proc], self._instance.actor_id, endpoint), *call)
 
 
 def _answer(port: int, result: object) -> None:
-    native.answer(port, *codec.encode(result))
+    native.answer(port, *message.encode(result))
 
 
 async def _awaited(result: Any) -> Any:

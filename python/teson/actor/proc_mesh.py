@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+import inspect
 import re
+import time
 from collections.abc import Mapping
-from typing import TypeVar, cast
+from typing import Callable, NamedTuple, TypeVar, cast
 
-from . import codec, current, names, services
+from . import actor, message, services
 from .actor import Actor, endpoints_of
-from .actor_mesh import ActorMesh, agents, controller
+from .actor_mesh import YIELDING, ActorMesh, agents, controller
 from .errors import ActorError
-from .future import Future
-from .shape import Mesh, Region
+from .future import Future, in_thread
+from .message import script
+from .shape import Extent, Mesh, Point, Region
+from .unsupported import missing
+
+# How often the controller is asked again while hosts are awaited.
+POLL_SECONDS = 0.1
 
 A = TypeVar("A", bound=Actor)
 R = TypeVar("R")
 
 
-@dataclasses.dataclass(frozen=True, repr=False)
+@dataclasses.dataclass(unsafe_hash=True, repr=False)
 class ProcMesh(Mesh):
     """Processes. They run until they are stopped, or the actor that spawned them ends."""
 
@@ -31,43 +39,88 @@ class ProcMesh(Mesh):
         """
         if not isinstance(name, str):
             raise TypeError(f"expected spawn(name, ActorClass, …), found the name {name!r}")
-        endpoints, class_name = endpoints_of(cls), names.name_of(cls)
-        if names.find_class(class_name) is not cls:
-            raise TypeError(f"{class_name} names another class by now; give each its own name")
-        if taken := [each for each in endpoints if hasattr(ActorMesh, each)]:
+        endpoints = endpoints_of(cls)
+        if taken := [
+            each for each in endpoints if hasattr(ActorMesh, each) and each not in YIELDING
+        ]:
             raise TypeError(f"meshes have their own {taken[0]!r}; rename it in {cls.__name__}")
-        arguments = codec.to_bytes(*codec.encode_call(cls.__name__, b"", args, kwargs))
-        procs = tuple(self._procs[rank] for rank in self._region.ranks())
+        arguments = message.dumps((b"", (cls, *args), kwargs), f"{cls.__name__} with its arguments")
+        procs = self._selected()
         unnumbered = ActorMesh(Region.whole(self.sizes), name, 0, procs, endpoints)
         mesh = result_of(controller().register.call_one(unnumbered, _caller()))
         # Once all mailboxes exist, no message can overtake the spawn, whatever route it takes.
-        result_of(agents(procs).spawn._call_survivors(mesh, class_name, arguments))
+        result_of(
+            agents(procs).spawn._call_survivors(mesh, cls.__qualname__, arguments, script.program)
+        )
         return cast(A, mesh)
 
-    def stop(self) -> Future[None]:
+    def stop(self, reason: str = "") -> Future[None]:
         """Ends the processes. Their actors get five seconds for the messages that they have."""
         if len(self) != len(self._procs):
             raise ValueError("a slice cannot be stopped; stop the mesh that spawn_procs returned")
         return controller().stop_procs.call_one(self._procs)
 
+    @property
+    def initialized(self) -> Future[bool]:
+        """Is ready once all the processes have started."""
+        replies = agents(self._selected()).apply.call(bool)
+        return in_thread(lambda: bool(replies.get()))
 
-@dataclasses.dataclass(frozen=True, repr=False)
+    async def logging_option(self, *args: object, **options: object) -> None:
+        """Does nothing: the procs' output always reaches the program and `teson logs`."""
+
+    async def __aenter__(self) -> ProcMesh:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.stop()
+
+    def _selected(self) -> tuple[int, ...]:
+        return tuple(self._procs[rank] for rank in self._region.ranks())
+
+
+class BootstrapCommand(NamedTuple):
+    """Monarch's way to pass `env` to `spawn_procs`."""
+
+    env: dict[str, str]
+
+    def with_env(self, env: Mapping[str, str]) -> BootstrapCommand:
+        return BootstrapCommand({**self.env, **env})
+
+
+def default_bootstrap_cmd() -> BootstrapCommand:
+    return BootstrapCommand({})
+
+
+@dataclasses.dataclass(unsafe_hash=True, repr=False)
 class HostMesh(Mesh):
     """Machines: some of the cluster's, or the one of the proc `_beside`."""
 
     _beside: int | None
 
+    @property
+    def initialized(self) -> Future[bool]:
+        """Is ready at once, since `cluster_hosts` has waited for the hosts."""
+        return in_thread(lambda: True)
+
     def spawn_procs(
         self,
         per_host: Mapping[str, int] | None = None,
         *,
-        name: str = "procs",
+        name: str | None = "procs",
         env: Mapping[str, str] | None = None,
+        bootstrap: Callable[[], object] | None = None,
+        bootstrap_command: BootstrapCommand | Callable[[Point], BootstrapCommand] | None = None,
+        proc_bind: None = None,
     ) -> ProcMesh:
         """Starts processes on each host. The mesh has the hosts' dimensions, then `per_host`.
 
-        `name` labels their output and logs, and `env` adds environment variables.
+        `name` labels their output and logs, and `env` adds environment variables. `bootstrap`
+        runs in each process before any actor. If a host is lost, this waits for a spare.
         """
+        if proc_bind:
+            raise missing("spawn_procs", "proc_bind", TypeError)
+        name = "procs" if name is None else name
         per_host = {} if per_host is None else per_host
         if not isinstance(per_host, Mapping) or not all(
             isinstance(key, str) and type(size) is int and size > 0
@@ -76,24 +129,47 @@ class HostMesh(Mesh):
             raise ValueError(f"per_host: expected sizes such as {{'gpus': 8}}, found {per_host!r}")
         if not re.fullmatch(r"\w[\w.-]{0,63}", name):
             raise ValueError(f"name: expected up to 64 letters, digits, _, . or -, found {name!r}")
-        env = dict(env or {})
-        for key, value in env.items():
+        extent = Extent({**self.sizes, **per_host})
+        points = (Point(rank, extent) for rank in range(extent.nelements))
+        command = bootstrap_command or default_bootstrap_cmd()
+        commands = map(command, points) if callable(command) else [command]
+        envs = [each.with_env(env or {}).env for each in commands]
+        for key, value in (item for each in envs for item in each.items()):
             if not isinstance(key, str) or not isinstance(value, str):
                 raise TypeError(f"env: expected a string for {key!r}, found {type(value).__name__}")
-        spawn = controller().spawn_procs.call_one
-        procs: ProcMesh = result_of(spawn(self, dict(per_host), name, env, _caller()))
-        return procs
+        function = message.dumps_by_value(bootstrap, "bootstrap")
+        request = self, dict(per_host), name, envs, _caller()
+        while (procs := result_of(controller().spawn_procs.call_one(*request))) is None:
+            time.sleep(POLL_SECONDS)
+        if bootstrap is not None:
+            try:
+                agents(procs._procs).run._call_survivors(
+                    _bootstrap, procs, function, script.program
+                ).get()
+            except BaseException:
+                procs.stop()
+                raise
+        return cast(ProcMesh, procs)
+
+
+def _bootstrap(procs: ProcMesh, function: bytes, program: script.Program) -> None:
+    script.adopt(program)
+    rank = Point(procs._procs.index(services.own_proc), procs.extent)
+    actor.running.set((actor.ActorInstance("bootstrap", services.MAIN, rank, procs), b""))
+    if inspect.iscoroutine(result := message.decode(function)()):
+        asyncio.run(result)
 
 
 def _caller() -> tuple[int, int]:
-    if running := current.running.get(None):
+    running = actor.running.get(None)
+    if running and running[0].actor_id != services.MAIN:
         return services.own_proc, running[0].actor_id
     return services.MAIN_PROC, services.MAIN
 
 
-def result_of(future: Future[R]) -> R:
+def result_of(future: Future[R], timeout: float | None = None) -> R:
     """Raises the errors of the runtime's own actors as ordinary ones."""
     try:
-        return future.get()
+        return future.get(timeout)
     except ActorError as error:
         raise error.exception from None

@@ -9,30 +9,35 @@ import itertools
 import json
 import os
 import pathlib
+import pickle
 import secrets
 import sys
 import threading
 import time
 import traceback
-from typing import Callable, cast
+from typing import Any, Callable, cast
 
-from . import codec, hosting, names, native, services
-from .actor import Actor
-from .actor_mesh import controller
+from . import hosting, message, native, services
+from .actor import Actor, ActorInstance, Context, running
+from .actor_mesh import agents, controller
 from .agent import FOREVER_SECONDS, Agent
 from .controller import Controller
-from .current import ActorInstance
 from .errors import MeshFailure, unhandled_fault_hook
-from .proc_mesh import HostMesh, ProcMesh, result_of
-from .shape import Point, Region
+from .future import Future, in_thread
+from .message import script
+from .proc_mesh import POLL_SECONDS, A, HostMesh, ProcMesh, result_of
+from .shape import Extent, Point, Region
 
 # How long actors get for their last messages when the program ends, and when it fails.
 _EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
 # An actor that takes longer to stop is named, since its work is about to be lost.
 _QUIET_SECONDS = 4.0
+_HEARTBEAT_SECONDS = 2.0
 
 _starting, _ending = threading.Lock(), threading.RLock()
 _is_started = _is_ending = False
+_named: dict[str, Actor] = {}
+_naming = threading.Lock()
 on_unhandled_fault: Callable[[MeshFailure], None] = unhandled_fault_hook
 
 
@@ -68,23 +73,78 @@ def cluster_hosts(timeout: float | None = None) -> HostMesh:
     while (hosts := result_of(controller().joined_hosts.call_one())) is None:
         if timeout is not None and time.monotonic() - began >= timeout:
             raise TimeoutError(f"not all hosts have joined within {timeout:g} s; see `teson logs`")
+        time.sleep(POLL_SECONDS)
     return cast(HostMesh, hosts)
+
+
+def get_or_spawn_controller(name: str, cls: type[A], /, *args: Any, **kwargs: Any) -> Future[A]:
+    """Returns the one actor of this name. The first call spawns it in the main process."""
+    _start()
+    return agents([services.MAIN_PROC]).run.call_one(_named_actor, name, cls, args, kwargs)
+
+
+def _named_actor(name: str, cls: type[Actor], args: Any, kwargs: Any) -> Actor:
+    with _naming:
+        if name not in _named:
+            _named[name] = this_proc().spawn(name, cls, *args, **kwargs)
+        return _named[name]
+
+
+def shutdown_context() -> Future[None]:
+    """Stops all actors and procs and releases the hosts, as the end of the program does."""
+    if services.own_proc != services.MAIN_PROC:
+        raise RuntimeError("only the main program can call shutdown_context(); stop() a mesh")
+    return in_thread(_shut_down, _EXIT_SECONDS)
+
+
+def context() -> Context:
+    """Returns the running actor. The main program counts as an actor without dimensions."""
+    try:
+        instance, part = running.get()
+    except LookupError:
+        if services.own_proc != services.MAIN_PROC:
+            raise RuntimeError("no actor runs on this thread; ask in an endpoint") from None
+        instance, part = ActorInstance("root", services.MAIN, Point(0, Extent()), this_proc()), b""
+    if not part:
+        return Context(instance, instance.rank)
+    region = Region(*pickle.loads(part))
+    return Context(
+        instance, Point(region.ranks().index(instance.rank.rank), Extent(region.sizes()))
+    )
+
+
+def current_rank() -> Point:
+    """Returns the actor's position in the mesh, or slice, that the message was sent to."""
+    return context().message_rank if _is_started else Point(0, Extent())
+
+
+def current_size() -> dict[str, int]:
+    return dict(current_rank().extent)
+
+
+def current_actor_name() -> str:
+    instance = context().actor_instance
+    return f"{instance.name}{instance.rank}"
 
 
 def _start() -> None:
     """Makes this the main process, unless it is a proc. Every mesh descends from a call of this."""
     if services.is_forked:
         raise services.fork_error()
-    names.check_main_guard()
+    script.check_main_guard()
     with _starting:
         if not _is_started:
-            module = sys.modules["__main__"]
-            path = os.path.abspath(getattr(module, "__file__", ""))
-            main = (path, module.__package__) if os.path.isfile(path) else None
+            message.dumps(())  # Without cloudpickle, this fails before anything has started.
+            script.capture()
+            path = script.main_path()
+            options = json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}"))
             native.init(hosting.handle, hosting.destroy, _failed)
-            _take_folder(path if main else "python")
+            _take_folder(
+                path if os.path.isfile(path) else "python",
+                options.get("heartbeat", _HEARTBEAT_SECONDS),
+            )
             _join()
-            _host(Controller, services.CONTROLLER, main)
+            _host(Controller, services.CONTROLLER, options)
             _host(Main, services.MAIN)
             atexit.register(_exit)
 
@@ -98,8 +158,6 @@ def serve() -> None:
         os.chdir(program["cwd"])
     except OSError as error:
         print(f"teson: staying in {os.getcwd()}: {error}", file=sys.stderr)
-    if program["main"]:
-        names.use_main(*program["main"])
     native.init(hosting.handle, hosting.destroy, _failed)
     services.own_proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
     # The runtime has unset its ticket, which may hold the secret, but Python keeps a copy.
@@ -118,15 +176,17 @@ def _join() -> None:
     _host(Agent, services.AGENT)
 
 
-def _take_folder(script: str) -> None:
+def _take_folder(path: str, heartbeat: float) -> None:
     chosen = os.environ.get("TESON_ACTOR_DIR")
     secret = os.environ.get("TESON_JOB_SECRET") or secrets.token_hex(32)
     remedy = "set TESON_ACTOR_DIR to a new, writable folder"
     for number in itertools.count(1):
-        name = pathlib.Path(script).stem + (f"-{number}" if number > 1 else "")
+        name = pathlib.Path(path).stem + (f"-{number}" if number > 1 else "")
         folder = os.path.abspath(chosen or f"runs/{name}.actors")
         try:
-            if native.control("start_owner", folder=folder, script=script, secret=secret):
+            if native.control(
+                "start_owner", folder=folder, script=path, secret=secret, heartbeat=heartbeat
+            ):
                 return
         except RuntimeError as error:
             raise RuntimeError(f"the run folder: {error}; {remedy}") from None
@@ -135,9 +195,10 @@ def _take_folder(script: str) -> None:
 
 
 def _host(cls: type, actor: int, *args: object) -> None:
-    instance = ActorInstance(f"teson.{cls.__name__.lower()}", actor, Point(0, {}))
-    hosted = hosting.HostedActor(instance, names.name_of(cls), services.ENDPOINTS[actor])
-    hosted.start(codec.to_bytes(*codec.encode_call(cls.__name__, b"", args, {})))
+    proc = ProcMesh(Region(), (services.own_proc,))
+    instance = ActorInstance(f"teson.{cls.__name__.lower()}", actor, Point(0, {}), proc)
+    hosted = hosting.HostedActor(instance, cls.__name__, services.ENDPOINTS[actor])
+    hosted.start(message.dumps((b"", (cls, *args), {})))
 
 
 def _failed(proc: int, actor: int, report: bytes) -> None:
@@ -162,7 +223,9 @@ def _stop_own_actors(seconds: float) -> None:
         if actor < services.FIRST_USER_ACTOR or stop(actor, min(seconds, _QUIET_SECONDS)):
             continue
         if time.monotonic() - began >= _QUIET_SECONDS:
-            hosting.warn(f"'{hosted.name}' is about to be killed; wait for its calls before a stop")
+            services.warn(
+                f"'{hosted.name}' is about to be killed; wait for its calls before a stop"
+            )
             stop(actor, seconds)
 
 
@@ -175,7 +238,7 @@ def _flush() -> None:
 def _shut_down(seconds: float) -> None:
     global _is_ending
     with _ending:
-        if _is_ending:
+        if _is_ending or not _is_started:
             return
         _is_ending = True
         _flush()

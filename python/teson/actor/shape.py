@@ -6,11 +6,29 @@ import builtins
 import dataclasses
 import math
 import operator
-from collections.abc import Iterator, Mapping
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from .unsupported import Explained
 
 R = TypeVar("R")
 M = TypeVar("M", bound="Mesh")
+
+
+class Extent(dict[str, int]):
+    """The size of each dimension."""
+
+    @property
+    def labels(self) -> list[str]:
+        return list(self)
+
+    @property
+    def sizes(self) -> list[int]:
+        return list(self.values())
+
+    @property
+    def nelements(self) -> int:
+        return math.prod(self.values())
 
 
 @dataclasses.dataclass(frozen=True, repr=False, eq=False)
@@ -85,10 +103,41 @@ class Region(NamedTuple):
                 raise IndexError(f"{name}={index} is outside the mesh {self.sizes()}")
         return Region(offset, tuple(kept))
 
+    def flatten(self, name: str) -> Region:
+        ranks = self.ranks()
+        stride = ranks[1] - ranks[0] if len(ranks) > 1 else 1
+        flat = Region(self.offset, ((name, len(ranks), stride),))
+        if flat.ranks() != ranks:
+            raise ValueError("cannot flatten a slice with uneven gaps; flatten before slicing")
+        return flat
 
-@dataclasses.dataclass(frozen=True, repr=False)
-class Mesh:
-    """Meshes are immutable values, so they can be compared and sent."""
+    def split(self, arguments: dict[str, Any]) -> Region:
+        dimensions: list[tuple[str, int, int]] = []
+        given = {name: size for name, size in arguments.items() if name not in self.sizes()}
+        for name, size, stride in self.dimensions:
+            parts = arguments.get(name, [name])
+            if not isinstance(parts, (tuple, list)):
+                raise ValueError(f"{name}: expected a tuple of new dimensions, found {parts!r}")
+            known = {part: operator.index(given.pop(part)) for part in parts if part in given}
+            rest = size // (math.prod(known.values()) or 1)
+            sizes = {part: known.get(part, rest) for part in parts}
+            fits = math.prod(sizes.values()) == size and min(sizes.values(), default=0) > 0
+            if not fits or len(parts) - len(known) > 1:
+                raise ValueError(
+                    f"cannot split {name}={size} into {parts} with {known}; "
+                    "give sizes that divide it for all new dimensions but one"
+                )
+            for part, part_size, step in Region.whole(sizes).dimensions:
+                dimensions.append((part, part_size, step * stride))
+        split = Region(self.offset, tuple(dimensions))
+        if given or len(split.sizes()) < len(dimensions):
+            raise ValueError(f"{arguments} has an unused or repeated name for {self.sizes()}")
+        return split
+
+
+@dataclasses.dataclass(unsafe_hash=True, repr=False)
+class Mesh(Explained):
+    """Meshes are values, so they can be compared and sent."""
 
     _region: Region
 
@@ -96,14 +145,35 @@ class Mesh:
         """Returns a part of the mesh. An index drops its dimension, and a slice keeps it."""
         return dataclasses.replace(self, _region=self._region.select(indices))
 
+    def flatten(self: M, name: str) -> M:
+        """Returns the same ranks in a single dimension."""
+        return dataclasses.replace(self, _region=self._region.flatten(name))
+
+    def split(self: M, **arguments: int | Sequence[str]) -> M:
+        """Splits dimensions: `split(gpus=("dp", "tp"), tp=2)` turns 8 gpus into 4 by 2."""
+        return dataclasses.replace(self, _region=self._region.split(arguments))
+
+    def rename(self: M, **names: str) -> M:
+        """Renames dimensions, as in `rename(hosts="replicas")`."""
+        return Mesh.split(self, **{old: [new] for old, new in names.items()})
+
     @property
     def sizes(self) -> dict[str, int]:
         return self._region.sizes()
 
-    extent = sizes
+    @property
+    def extent(self) -> Extent:
+        return Extent(self._region.sizes())
 
-    def size(self, dim: str | None = None) -> int:
-        return len(self) if dim is None else self._region.sizes()[dim]
+    @property
+    def _labels(self) -> list[str]:
+        """Monarch's examples use this."""
+        return self.extent.labels
+
+    def size(self, dim: str | Sequence[str] | None = None) -> int:
+        if dim is None:
+            return len(self)
+        return self.sizes[dim] if isinstance(dim, str) else math.prod(map(self.size, dim))
 
     def __len__(self) -> int:
         return math.prod(self._region.sizes().values())
@@ -112,7 +182,7 @@ class Mesh:
         return f"{type(self).__name__}({self._region.sizes()})"
 
 
-@dataclasses.dataclass(frozen=True, repr=False)
+@dataclasses.dataclass(repr=False)
 class ValueMesh(Mesh, Generic[R]):
     """The results of a `call`, in the shape of the mesh. Iteration yields (point, value)."""
 
@@ -128,7 +198,7 @@ class ValueMesh(Mesh, Generic[R]):
         return [self._values[rank] for rank in self._region.ranks()]
 
     def items(self) -> list[tuple[Point, R]]:
-        return [(Point(rank, self.sizes), value) for rank, value in enumerate(self.values())]
+        return [(Point(rank, self.extent), value) for rank, value in enumerate(self.values())]
 
     def __iter__(self) -> Iterator[tuple[Point, R]]:
         return iter(self.items())

@@ -321,7 +321,8 @@ Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const Po
 }
 
 Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
-                                                    const std::string& source, PodsWanted wanted) {
+                                                    const std::string& source,
+                                                    const std::string& options, PodsWanted wanted) {
   TESON_TRY_VOID(check_name(name, "the script's name", "rename the file"));
   if (std::ranges::any_of(wanted.words,
                           [](const auto& word) { return word.find('\n') != word.npos; }))
@@ -329,7 +330,7 @@ Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
   const std::string file = name + ".py";
   wanted.words.insert(wanted.words.begin(), "/teson/" + file);
   return objects_of({.name = name,
-                     .command = "run",
+                     .command = "run " + options,
                      .file = file,
                      .contents = quoted(source),
                      .needs_gpus = true},

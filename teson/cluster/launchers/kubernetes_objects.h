@@ -63,7 +63,9 @@ struct KubernetesObjects {
 Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted);
 
 /// The same for `teson run`: the Secret holds the Python script, and `words` are its arguments.
+/// `options` are further options of `teson run`, quoted for a shell.
 Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
-                                                    const std::string& source, PodsWanted wanted);
+                                                    const std::string& source,
+                                                    const std::string& options, PodsWanted wanted);
 
 }  // namespace teson::cluster

@@ -1,0 +1,72 @@
+"""Encodes the messages of actors, which are pickles.
+
+The runtime authenticates every message before `decode` sees it (teson/actor/dynamic.h). Nothing
+that is stored, or that training sends, passes through here.
+"""
+
+from __future__ import annotations
+
+import functools
+import pickle
+from typing import Any, cast
+
+from ..arrays import Message, to_bytes
+
+_SCALARS = frozenset({type(None), bool, int, float, str})
+# Scalars need neither cloudpickle nor imports. Their protocol, in the second byte, says so.
+_SCALAR_PROTOCOL = 4
+_SCALAR_HEAD = pickle.PROTO + bytes([_SCALAR_PROTOCOL])
+
+
+@functools.cache
+def _picklers() -> Any:
+    """`teson launch` imports this package for its codec, and works without cloudpickle."""
+    from . import script_globals
+
+    return script_globals
+
+
+def encode(value: object, subject: str = "the result") -> Message:
+    """The message may point into the value's tensors. `subject` names the value in a TypeError."""
+    if type(value) in _SCALARS:
+        data = pickle.dumps(value, _SCALAR_PROTOCOL)
+        return data, len(data)
+    return _pickle(_picklers().MessagePickler(), value, subject)
+
+
+def encode_call(
+    name: str, part: bytes, args: tuple[object, ...], kwargs: dict[str, Any]
+) -> Message:
+    """`part` is the encoded Region that is called, or empty for the whole mesh."""
+    if _SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
+        data = pickle.dumps((part, args, kwargs), _SCALAR_PROTOCOL)
+        return data, len(data)
+    return encode((part, args, kwargs), f"the arguments of {name}")
+
+
+def dumps(value: object, subject: str = "the value") -> bytes:
+    return to_bytes(*encode(value, subject))
+
+
+def dumps_by_value(value: object, subject: str) -> bytes:
+    """If possible, the receiver need not import the script."""
+    return to_bytes(*_pickle(_picklers().pickling.Pickler(), value, subject))
+
+
+def _pickle(pickler: Any, value: object, subject: str) -> Message:
+    try:
+        return cast(Message, pickler.encode(value))
+    except Exception as first:
+        # The script's code may use a global that cannot be pickled, but that an import makes.
+        pickler = _picklers().MessagePickler()
+        pickler.problem = repr(first)
+        try:
+            return cast(Message, pickler.encode(value))
+        except Exception as error:
+            raise TypeError(f"cannot send {subject}: {error}") from first
+
+
+def decode(data: bytes | memoryview) -> Any:
+    if data[:2] == _SCALAR_HEAD:
+        return pickle.loads(data)
+    return _picklers().pickling.load(memoryview(data))

@@ -1,0 +1,275 @@
+"""Sends the classes and functions of an imported script by name, with the globals that they use.
+
+Importing a script does not run the code under its guard, so the program's values of its globals,
+class attributes and default arguments must follow. Only the main process records them, and procs
+pass on what they have received. A proc assigns a value only when the program has changed it, so
+what its actors keep in globals survives later messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import hashlib
+import itertools
+import operator
+import os
+import pickle
+import types
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from .. import arrays, services
+from ..services import warn
+from . import pickling, script
+
+# A larger value that the import also makes, such as a model or a data set, is left to the import.
+_IMPORTED_BYTES_MAX = 64 << 20
+_SCALARS = (type(None), int, float, str, bytes)
+# Values of these types cannot change what they pickle to, or are not worth keeping shared.
+_CONSTANTS = (*_SCALARS, types.ModuleType, types.BuiltinFunctionType, types.CodeType, enum.Enum)
+
+
+class _Global(NamedTuple):
+    version: int
+    digest: bytes  # of the value's own pickle; empty if it has none
+    reaches: set[str]  # the paths that its code uses
+    data: bytes = b""  # a dict by path: the value, and the others that share objects with it
+
+
+class _Pickled(NamedTuple):
+    digest: bytes
+    reaches: set[str]
+    mutables: dict[int, object]
+
+
+# `script.loading` guards these.
+_globals: dict[str, _Global] = {}
+_versions = itertools.count(1)
+# Values that need no second look while they stay bound, as `_identity` lists them.
+_settled: dict[str, tuple[object, ...]] = {}
+_packed: dict[str, tuple[int, bytes]] = {}  # valid until `_globals` changes
+_applied: dict[str, int] = {}
+
+
+class MessagePickler(pickling.Pickler):
+    """With `problem`, which says why pickling by value has failed, it names whatever it can."""
+
+    problem = ""
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is _definition:
+            return NotImplemented  # This only saves the time of the look-ups below.
+        name = script.name_of(value)
+        if name and (self.problem or (script.program.is_guarded and script.is_imported(name))):
+            with script.loading:
+                return _definition, (name, *_pack(name), self.problem)
+        cls = type(value)
+        if self.problem and dataclasses.is_dataclass(cls):
+            # What a cached_property holds can be computed again.
+            state = getattr(value, "__dict__", {})
+            cached = [
+                key for key in state if type(getattr(cls, key, 0)) is functools.cached_property
+            ]
+            if cached:
+                return object.__new__, (cls,), {key: state[key] for key in state.keys() - cached}
+        return super().reducer_override(value)
+
+
+class _GlobalPickler(pickling.Pickler):
+    """Notes which globals the value's code uses, instead of copying them."""
+
+    def __init__(self, bytes_max: int = arrays.MESSAGE_BYTES_MAX) -> None:
+        super().__init__()
+        self.reaches: set[str] = set()
+        self._bytes_left = bytes_max
+
+    def to_bytes(self, value: object) -> bytes:
+        return arrays.to_bytes(*self.encode(value))
+
+    def reducer_override(self, value: Any) -> Any:
+        if (name := script.name_of(value)) and script.is_imported(name):
+            self.reaches.add(name)
+            return script.find, (name,)
+        if value is _NAMESPACE:
+            return script.namespace, ()
+        if hasattr(type(value), "nbytes"):
+            self._bytes_left -= value.nbytes
+            if self._bytes_left < 0 or getattr(value, "is_cuda", False):
+                raise TypeError("it is large, or on a GPU")
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented:
+            return reduced
+        if reduced[0] is arrays.to_tensor:
+            return arrays.to_tensor, (*reduced[1], value.requires_grad)
+        if isinstance(value, types.FunctionType) and value.__globals__ is script.namespace():
+            build, (code, _, *arguments), (attributes, slots), *rest = reduced
+            self.reaches.update(slots["__globals__"])
+            slots.update(__globals__={}, __module__="__main__")
+            return build, (code, _NAMESPACE, *arguments), (attributes, slots), *rest
+        return reduced
+
+
+_NAMESPACE = object()
+
+
+def _pickle(path: str, value: object) -> _Pickled:
+    pickler = _GlobalPickler(_IMPORTED_BYTES_MAX) if script.is_imported(path) else _GlobalPickler()
+    digest = hashlib.sha256(pickler.to_bytes(value)).digest()
+    mutables = {
+        address: each
+        for address, (_, each) in pickler.memo.copy().items()
+        if not isinstance(each, (*_CONSTANTS, tuple, type, types.FunctionType))
+        and each is not _NAMESPACE
+    }
+    return _Pickled(digest, pickler.reaches, mutables)
+
+
+def _members(path: str, definition: object) -> Iterator[str]:
+    """Yields the paths within a class or function that the program may have changed."""
+    if isinstance(definition, types.FunctionType):
+        defaults = [*(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()]
+        # A default may be the very object that a global names.
+        shared = set(map(id, list(script.namespace().values())))
+        if any(id(each) in shared and not isinstance(each, _CONSTANTS) for each in defaults):
+            yield from (f"{path}.__defaults__", f"{path}.__kwdefaults__")
+    elif isinstance(definition, type) and not issubclass(definition, enum.Enum):
+        text = script.program.sources.get(script.program.path, b"")
+        for name, value in vars(definition).items():
+            member = f"{path}.{name}"
+            is_function = isinstance(value, types.FunctionType)
+            if is_function and value.__qualname__ == member:
+                yield from _members(member, value)
+            elif name.startswith("__") or name.encode() not in text:
+                continue  # This is the bookkeeping of Python or of a library.
+            elif is_function or not hasattr(type(value), "__get__"):
+                yield member
+
+
+def _identity(value: object) -> tuple[object, ...]:
+    """Returns the value, and for a class also its attributes."""
+    return (value, *vars(value).values()) if isinstance(value, type) else (value,)
+
+
+def _is_settled(path: str, value: object) -> bool:
+    known = _settled.get(path, ())
+    found = _identity(value)
+    return len(known) == len(found) and all(map(operator.is_, known, found))
+
+
+def _examine(path: str, value: object) -> _Pickled:
+    outline = script.outline()
+    name = path.partition(".")[0]
+    uses = outline.uses.get(name, set())
+    _settled[path] = _identity(value)
+    if value is script.MISSING or path.startswith("__"):
+        return _Pickled(b"", set(), {})
+    if script.name_of(value) == path and script.is_imported(path):
+        return _Pickled(b"", {*uses, *_members(path, value)}, {})
+    is_borrowed = name not in outline.assigned and name not in outline.rebound
+    if is_borrowed and isinstance(value, (types.MethodType, types.BuiltinMethodType)):
+        return _Pickled(b"", set(), {})  # `from random import choice` uses each proc's generator.
+    try:
+        pickled = _pickle(path, value)
+    except Exception as error:
+        if script.program.path:
+            warn(
+                f"the global {path} is not sent ({error}); procs get theirs by importing the script"
+            )
+        return _Pickled(b"", uses, {})
+    if pickled.mutables:
+        del _settled[path]
+    return pickled
+
+
+def _record(examined: dict[str, _Pickled]) -> None:
+    while examined:
+        group = dict([examined.popitem()])
+        members = list(group.values())
+        for member in members:
+            for path, other in list(examined.items()):
+                if not member.mutables.keys().isdisjoint(other.mutables.keys()):
+                    group[path] = examined.pop(path)
+                    members.append(other)
+        data = b""
+        for path, (digest, reaches, _) in group.items():
+            known = _globals.get(path)
+            if not known or (known.digest, known.reaches) != (digest, reaches):
+                if digest and not data:
+                    data = _GlobalPickler().to_bytes({each: script.find(each) for each in group})
+                _globals[path] = _Global(next(_versions), digest, reaches, data)
+                _packed.clear()
+
+
+def _pack(name: str) -> tuple[int, bytes]:
+    """Returns the globals that this class or function reaches, after their highest version."""
+    is_main = services.own_proc == services.MAIN_PROC
+    if name in _packed and not is_main:
+        return _packed[name]
+    paths = [name]
+    examined = {}
+    for path in paths:
+        reaches = _globals[path].reaches if path in _globals else set()
+        if is_main:
+            value = script.find(path)
+            if path not in _globals or not _is_settled(path, value):
+                examined[path] = _examine(path, value)
+                reaches = examined[path].reaches
+        paths += reaches.difference(paths)
+    _record(examined)
+    if name not in _packed:
+        reached = {path: _globals[path] for path in paths if path in _globals}
+        version = max((each.version for each in reached.values()), default=0)
+        _packed[name] = version, pickle.dumps(reached, pickling.PROTOCOL)
+    return _packed[name]
+
+
+def _definition(name: str, version: int, packed: bytes, problem: str) -> object:
+    if services.own_proc != services.MAIN_PROC and version > _applied.get(name, -1):
+        with script.loading:
+            script.ensure_imported()
+            if script.program.path:
+                _apply(pickle.loads(packed))
+            _applied[name] = version
+    if (found := script.find(name)) is script.MISSING:
+        raise TypeError(
+            f"cannot send {name}: {problem or 'importing the script does not define it'}. Create "
+            "such objects in the actor, or define them at the top level of a script that starts "
+            'its actors under `if __name__ == "__main__":`'
+        )
+    return found
+
+
+def _apply(received: dict[str, _Global]) -> None:
+    newer = {
+        path: each
+        for path, each in received.items()
+        if path not in _globals or each.version > _globals[path].version
+    }
+    differing = {each.data: each.version for path, each in newer.items() if _differs(path, each)}
+    for data in sorted(differing, key=differing.__getitem__):
+        for path, value in pickling.load(memoryview(data)).items():
+            if owner := path.rpartition(".")[0]:
+                setattr(script.find(owner), path.rpartition(".")[2], value)
+                continue
+            if path not in _globals and script.is_imported(path) and _may_be_per_proc(value):
+                warn(f"importing the script here gave another {path}; actors use the program's")
+            script.namespace()[path] = value
+    _globals.update(newer)
+    _packed.clear()
+
+
+def _may_be_per_proc(value: object) -> bool:
+    """Other values usually differ because the program has changed them in place."""
+    is_generator = type(value).__module__.startswith(("random", "numpy.random"))
+    return is_generator or isinstance(value, (*_SCALARS, os.PathLike))
+
+
+def _differs(path: str, wanted: _Global) -> bool:
+    """An equal value stays in place, since other objects of the import may refer to it."""
+    if wanted.digest and (value := script.find(path)) is not script.MISSING:
+        with contextlib.suppress(Exception):
+            return _pickle(path, value).digest != wanted.digest
+    return bool(wanted.digest)

@@ -1,0 +1,47 @@
+"""Addresses to which any process can send values."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from typing import Callable, Generic, TypeVar
+
+from . import message, services
+from .actor_mesh import agents
+from .errors import Raised
+
+R = TypeVar("R")
+
+# What takes the encoded values of each open port of this process. None may block.
+sinks: dict[int, Callable[[bytes], None]] = {}
+keys = itertools.count()
+
+
+@dataclasses.dataclass(frozen=True)
+class Port(Generic[R]):
+    """The sending end of a channel, or the reply to a call. It can be sent to other actors."""
+
+    _proc: int
+    _key: int
+
+    def send(self, obj: R) -> None:
+        """Copies the value, and does not wait. Values from one thread arrive in order."""
+        self._post(obj)
+
+    def exception(self, obj: Exception) -> None:
+        """Has the receiver raise this exception."""
+        self._post(dataclasses.replace(Raised.of(obj, "the sender"), is_wrapped=False))
+
+    def _post(self, value: object) -> None:
+        data = message.dumps(value)
+        if self._proc == services.own_proc:
+            _deliver(self._key, data)
+        else:
+            agents([self._proc]).apply.broadcast(_deliver, self._key, data)
+
+
+def _deliver(key: int, data: bytes) -> None:
+    if sink := sinks.get(key):
+        sink(data)
+    else:
+        services.warn("a value was dropped: its port has been answered, or has lost its receiver")

@@ -1,0 +1,159 @@
+"""Which code and which globals the actors of a script get."""
+
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+from actor_programs import finish, script, start
+
+import teson
+
+pytestmark = pytest.mark.slow
+
+GUARDS = {"guarded": '__name__ == "__main__"', "unguarded": "True"}
+
+
+def run(case, body):
+    return finish(case, start(case, script(case, body)), seconds=600)
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+def test_actors_see_the_programs_settings_and_its_first_code(case, guard):
+    (case.folder / "helper.py").write_text("DRAFT = 'first'")
+    body = """
+        import dataclasses, pathlib, uuid, helper
+        RUN = uuid.uuid4().hex
+        SETTINGS = {"temperature": 1.0}
+        NESTED = [SETTINGS]
+        BONUS = 0
+        REWARDS = {"length": lambda text: len(text) + BONUS}
+
+        @dataclasses.dataclass
+        class Recipe:
+            @property
+            def bonus(self): return BONUS
+
+        class Base(Probe):
+            top_k = 1
+
+        class Sampler(Base):
+            @endpoint
+            def describe(self, default=SETTINGS):
+                assert NESTED[0] is SETTINGS is default
+                return RUN, SETTINGS, self.top_k, REWARDS["length"]("ab"), 'first', helper.DRAFT
+
+        def ask():
+            return this_host().spawn_procs().spawn("sampler", Sampler).describe.call_one().get()
+
+        if GUARD:
+            SETTINGS["temperature"], Base.top_k, BONUS = 0.2, 5, 10
+            expected = RUN, {"temperature": 0.2}, 5, 12, "first", "first"
+            assert ask() == expected
+            for path in map(pathlib.Path, (__file__, helper.__file__)):
+                path.write_text(path.read_text().replace("first", "second"))
+            assert ask() == expected
+            probe = this_host().spawn_procs().spawn("probe", Probe)
+            assert probe.run.call_one(ask).get() == expected
+            for BONUS in (1, 2, 1):
+                assert probe.run.call_one(getattr, Recipe(), "bonus").get() == BONUS
+            returned = probe.echo.call_one(Recipe()).get()
+            BONUS = 3
+            assert returned == Recipe() and returned.bonus == 3
+    """
+    text = run(case, body.replace("GUARD", GUARDS[guard]))
+    assert ("gave another RUN" in text) == (guard == "guarded"), text
+    assert "BONUS" not in text and "is not sent" not in text, text
+
+
+def test_a_script_may_rely_on_being_imported_as_in_earlier_releases(case):
+    body = """
+        import functools, pickle
+        sys.setrecursionlimit(1234)
+        LOCK = threading.Lock()
+        UNSET = object()
+        CACHE, MODEL, REGISTRY = {}, None, {}
+        model = lambda: MODEL
+
+        class Row:
+            @functools.cache
+            def cached(self): return len(CACHE)
+        REGISTRY[Row] = "row"
+
+        class Writer(Actor):
+            guard = threading.Lock()
+            @endpoint
+            def write(self, value=UNSET):
+                global MODEL
+                with LOCK, self.guard:
+                    CACHE["key"], MODEL = value is UNSET, "loaded"
+
+        class Reader(Actor):
+            @endpoint
+            def read(self, row):
+                row = pickle.loads(pickle.dumps(row))
+                return CACHE, model(), REGISTRY[type(row)], row.cached(), sys.getrecursionlimit()
+
+        if __name__ == "__main__":
+            for procs in (this_host().spawn_procs(), this_proc()):
+                assert MODEL is None
+                procs.spawn("writer", Writer).write.call().get()
+                found = procs.spawn("reader", Reader).read.call_one(Row()).get()
+                assert found == ({"key": True}, "loaded", "row", 1, 1234), found
+            assert MODEL == "loaded"
+    """
+    assert run(case, body).count("the global LOCK is not sent") == 1
+
+
+def test_procs_keep_their_own_environment_generator_and_caches(case):
+    body = """
+        import dataclasses, functools, random
+        from os import environ
+        from random import getrandbits, uniform
+        DICE = random.Random()
+
+        @dataclasses.dataclass
+        class Job:
+            seed: int
+            @functools.cached_property
+            def lock(self): return threading.Lock()
+
+        def draw(job):
+            random.seed(job.seed + int(DICE.random()))
+            return environ.get("ROLE"), getrandbits(64), uniform(0, 1)
+
+        if __name__ == "__main__":
+            probe = this_host().spawn_procs(env={"ROLE": "far"}).spawn("probe", Probe)
+            job = Job(7)
+            with job.lock:
+                assert probe.run.call_one(draw, job).get() == ("far", *draw(job)[1:])
+    """
+    assert "gave another DICE" in run(case, body)
+
+
+def test_bootstrap_precedes_the_import_and_classes_may_stand_under_the_guard(case):
+    body = """
+        print("imported with", os.environ.get("MODE"))
+        def prepare(): os.environ["MODE"] = f"rank {current_rank().rank}"
+        class Outer(Probe): pass
+        if __name__ == "__main__":
+            class Inner(Outer): pass
+            inner = this_host().spawn_procs(bootstrap=prepare).spawn("inner", Inner)
+            assert inner.echo.call_one(Inner).get() is Inner
+            shutdown_context().get()
+    """
+    assert "[procs 0] imported with rank 0" in run(case, body)
+
+
+def test_a_class_from_a_prompt_can_be_redefined(case):
+    cells = """
+        from teson.actor import *
+        procs = this_host().spawn_procs()
+        for answer in (1, 2):
+            exec(f"class Cell(Actor):\\n @endpoint\\n def ask(self): return {answer}")
+            print(procs.spawn("cell", Cell).ask.call_one().get())
+    """
+    env = {**os.environ, "PYTHONPATH": os.path.dirname(teson.__path__[0])}
+    how = {"input": textwrap.dedent(cells), "cwd": case.folder, "env": env, "text": True}
+    assert subprocess.check_output([sys.executable], **how) == "1\n2\n"

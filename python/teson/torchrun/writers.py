@@ -8,6 +8,7 @@ import errno
 import functools
 import os
 import shutil
+import tempfile
 import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -64,15 +65,16 @@ def _has_weights(saves: Saves, value: object) -> bool:
     return bool(trained) and len(found & trained) >= min(2, len(trained))
 
 
-def _is_disk_full(staged: Path) -> bool:
-    """Writers do not tell a full disk or quota from other errors."""
+def _is_disk_full(error: Exception, folder: Path) -> bool:
+    """torch.save does not tell a full disk or quota from other errors."""
+    if "No space left" in str(error) or os.strerror(errno.EDQUOT) in str(error):
+        return True
     try:
-        staged.parent.mkdir(exist_ok=True)
-        with staged.open("ab") as file:
+        with tempfile.TemporaryFile(dir=folder) as file:
             file.write(os.urandom(1 << 20))
             os.fsync(file.fileno())
-    except OSError as error:
-        return error.errno in (errno.ENOSPC, errno.EDQUOT)
+    except OSError as refusal:
+        return refusal.errno in (errno.ENOSPC, errno.EDQUOT)
     return False
 
 
@@ -96,7 +98,7 @@ def _write_atomically(
             shutil.copy(staged, target)
         return True
     except Exception as error:
-        if "No space left" in str(error) or _is_disk_full(staged):
+        if _is_disk_full(error, staged.parent):
             return False
         raise
     finally:
@@ -121,10 +123,16 @@ def _write(saves: Saves, value: object, path: Any, write: Callable[[Any], None])
                 # torch.save stores the file's name in the file.
                 if _write_atomically(saves, folder / Path(path).name, target, write):
                     return
-                saves.snapshots.make_room()
-                saves.protection.make_room(target.parent)
-                if target.exists() and target.stat().st_nlink > 1:
-                    target.unlink()  # A kept version must not be truncated.
+            else:
+                try:
+                    return write(path)
+                except Exception as error:
+                    if saves.snapshots.is_saving() or not _is_disk_full(error, target.parent):
+                        raise
+            saves.snapshots.make_room()
+            saves.protection.make_room(target.parent)
+            if folder and target.exists() and target.stat().st_nlink > 1:
+                target.unlink()  # A kept version must not be truncated.
             write(path)
 
 

@@ -1,6 +1,7 @@
 // The C interface for starting and stopping things. Requests and answers are JSON.
 
 #include <csignal>
+#include <cstdlib>
 #include <map>
 #include <string>
 #include <string_view>
@@ -13,6 +14,7 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/json.h"
 #include "teson/base/log.h"
+#include "teson/net/loop.h"
 
 namespace teson::python {
 namespace {
@@ -123,6 +125,9 @@ Result<Json> stop_procs(const Json& request) {
 
 Result<Json> close_owner(const Json& request) {
   main_owner->close(to_duration(request.at("seconds")));
+  // An agent may still connect, and the I/O thread would use OpenSSL while exit() frees its state.
+  // The newest exit handler runs first.
+  std::atexit([] { main_owner->system().loop().stop(); });
   return Json();
 }
 

@@ -1,11 +1,10 @@
-"""Only one rank looks at the other ranks' files, so the job's calls grow linearly with its size."""
+"""Only rank 0 and its node look at the other ranks' files, so the job's calls grow linearly."""
 
-import collections
 import re
 import shutil
 
 import pytest
-from torchrunning import SCRIPTS, TWO, expect, start
+from torchrunning import SCRIPTS, expect, free_port, start
 
 pytestmark = pytest.mark.soak
 
@@ -17,18 +16,21 @@ def test_four_saves_and_a_restart(case, kind):
     totals = {}
     for ranks in (64, 1024):
         shutil.rmtree(case.folder / "out", ignore_errors=True)
-        strace = ["strace", "-f", "--seccomp-bpf", "-e", "trace=%file", "-o", "calls"]
+        strace = ["strace", "-f", "--seccomp-bpf", "-e", "trace=%file", "-o"]
         options = ["--resume={#out/*}"] if kind == "dcp" else []
-        words = [*TWO, *options, SCRIPTS / "many_ranks.py", kind, ranks]
-        run = start(case, *words, name=f"run{ranks}", prefix=strace, FAULTS="kill:15")
-        expect(run, 0, "resumed from step 12")
-        text = (case.folder / "calls").read_text()
-        names = dict(re.findall(r"(?m)^(\d+) .*MARK (rank \d)", text))
-        pids = re.findall(r'(?m)^(\d+) .*["/]out/', text)
-        calls = collections.Counter(names.get(pid, "node") for pid in pids)
-        # All further ranks do what rank 1 does, and each eight of them have a node.
-        totals[ranks] = calls["rank 0"] + (ranks - 1) * calls["rank 1"] + ranks // 8 * calls["node"]
-        print(f"{kind}, {ranks} ranks: {dict(calls)}, in all {totals[ranks]}")
-        assert "rank 1" not in map(names.get, re.findall(r"(?m)^(\d+) .*/other_", text))
+        options += ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+        nodes = []
+        for node in range(2):
+            words = [f"--node-rank={node}", *options, SCRIPTS / "many_ranks.py", kind, ranks]
+            prefix = [*strace, f"calls{node}"]
+            nodes.append(start(case, *words, name=f"run{ranks}", prefix=prefix, FAULTS="kill:15"))
+        expect(nodes[0], 0, "resumed from step 12")
+        expect(nodes[1], 0)
+        traces = [(case.folder / f"calls{node}").read_text() for node in range(2)]
+        assert "MARK rank 1" in traces[1] and "/other_" not in traces[1]
+        first, second = (len(re.findall(r'(?m)^.*["/]out/', each)) for each in traces)
+        # At worst, each further rank has a node of its own, as rank 1 has.
+        totals[ranks] = first + (ranks - 1) * second
+        print(f"{kind}, {ranks} ranks: {first} and {second} calls, in all {totals[ranks]}")
     # Which rank makes a folder first is a matter of chance.
     assert totals[1024] < 1.25 * 16 * totals[64]

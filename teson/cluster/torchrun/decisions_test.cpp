@@ -12,7 +12,7 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-TEST(Lifecycle, a_kill_follows_a_signal_but_nothing_follows_a_kill) {
+TEST(AttemptLifecycle, a_kill_follows_a_signal_but_nothing_follows_a_kill) {
   using enum Lifecycle::Event;
   Lifecycle life;
   EXPECT_FALSE(life.advance(terminate));

@@ -8,6 +8,7 @@ import sys
 import sysconfig
 from types import FrameType
 
+from teson.common import dependency
 from teson.program import LIBRARY
 
 _LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{LIBRARY.parent}/", "<")
@@ -25,7 +26,9 @@ def is_user_file(file: object) -> bool:
 
 
 def is_internal(frame: FrameType) -> bool:
-    """Whether the frame runs code of this package, at any depth."""
+    """Whether the frame runs code of this package, at any depth, or the wrapper of a patch."""
+    if frame.f_globals is vars(dependency):
+        return True
     return f"{frame.f_globals.get('__package__')}.".startswith("teson.launch.")
 
 

@@ -17,7 +17,6 @@
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/job/config.h"
-#include "teson/job/recompute.h"
 
 namespace teson::apps {
 namespace {
@@ -54,8 +53,7 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
              job::to_string(config.train.compute), graph::count_calls(graph), before);
   std::vector<std::string> without = split(arguments[2]);
   std::ranges::move(engine::passes_left_out(config.train), std::back_inserter(without));
-  TESON_TRY(const auto reports,
-            graph::run_passes(graph, without, job::recomputed_blocks(config.train.recompute)));
+  TESON_TRY(const auto reports, graph::run_passes(graph, without));
   for (const graph::PassReport& report : reports) {
     fmt::print("After the pass {} ({:.1f} ms): {} calls.\n", report.name, report.milliseconds,
                report.nodes);

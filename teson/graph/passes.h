@@ -1,7 +1,6 @@
 #pragma once
 
 #include <cstddef>
-#include <limits>
 #include <string>
 #include <vector>
 
@@ -23,10 +22,9 @@ struct PassReport {
 };
 
 /// Runs all passes but those named in `without`, and verifies the graph after each. `failed`: a
-/// pass is wrong. `invalid`: there is no pass of such a name. `recomputed`: see recompute_blocks.
+/// pass is wrong. `invalid`: there is no pass of such a name.
 Result<std::vector<PassReport>> run_passes(Graph& graph,
-                                           const std::vector<std::string>& without = {},
-                                           int recomputed = std::numeric_limits<int>::max());
+                                           const std::vector<std::string>& without = {});
 
 /// Nodes that cost time: no views.
 std::size_t count_calls(const Graph& graph);
@@ -71,10 +69,7 @@ bool widen_norms(Graph& graph);
 
 /// The backward pass computes all work within blocks (modules with a number for a name) again. Only
 /// what enters a block is kept. For where memory is small: it takes as long as the forward pass.
-/// It leaves out those of blocks_with_weights that follow the first `count`.
-bool recompute_blocks(Graph& graph, int count = std::numeric_limits<int>::max());
-/// The names of the blocks that read parameters, in the order of the forward pass.
-std::vector<std::string> blocks_with_weights(const Graph& graph);
+bool recompute_blocks(Graph& graph);
 
 /// The backward pass computes element-wise work again, where its results follow from what is kept
 /// anyway.

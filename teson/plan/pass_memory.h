@@ -8,7 +8,6 @@
 #include <string>
 #include <tuple>
 #include <utility>
-#include <vector>
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
@@ -36,11 +35,12 @@ struct PassMemory {
     std::optional<PassWork> work{};  ///< from a dry run; of the stage with most FLOPs
   };
   BySharding selective, full;
-  std::vector<BySharding> partial{};  ///< with 1, 2, … recomputed blocks, but not all
-  std::int64_t evaluation = 0;        ///< all that the evaluator process allocates
+  std::int64_t evaluation = 0;  ///< all that the evaluator process allocates
   PassSource source;
 
-  const BySharding& with(std::optional<job::Recompute> recompute) const;
+  const BySharding& with(std::optional<job::Recompute> recompute) const {
+    return recompute == job::Recompute::full ? full : selective;
+  }
 };
 
 /// Returns what `teson-worker dry-run` prints for a configuration.

@@ -133,6 +133,10 @@ class KeptFiles:
         for folder in self.folders():
             shutil.rmtree(folder, ignore_errors=True)
 
+    def holds(self, path: str) -> bool:
+        """Whether a version of this file or folder is kept."""
+        return any(os.path.lexists(store / path.lstrip("/")) for store in self._stores())
+
     def folders(self) -> list[Path]:
         """All that hold these files."""
         # Another host may have removed our links already, but not what is on this one's disks.

@@ -48,6 +48,7 @@ class Past(TypedDict):
     may_have_saved: bool
     run_began_ns: int  # Older files belong to another run.
     earlier_run: str  # the label under which the files of a replaced run are kept
+    unfinished: list[str]  # labels of the files that interrupted saves have kept
     verdict: Verdict
     # The user has repeated the command, and it is still open whether that continues the run.
     is_repeated: bool

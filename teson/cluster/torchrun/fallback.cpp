@@ -51,6 +51,7 @@ nlohmann::ordered_json Fallback::past(const job::Config& config, bool lists_file
           {"changes", repetition.changes},
           {"inputs", inputs},
           {"earlier_run", notes_.earlier_run},
+          {"unfinished", notes_.unfinished},
           {"run_began_ns", notes_.began_ns},
           {"verdict", restore_.empty() ? without_check : "pending"}};
 }

@@ -37,6 +37,8 @@ class Storage:
             self._controller.send(messages.Notice(resume.warning))
         names = [save["name"] for save in past["saves"] if past["is_repeated"]]
         has_any = any("://" in name or os.path.exists(name) for name in names)
+        for label in past["unfinished"]:  # The script may have deleted them, and not the user.
+            has_any = has_any or any(map(KeptFiles(self._kept / label).holds, names))
         self._controller.send(
             messages.Surveyed(
                 words=resume.words,

@@ -105,15 +105,26 @@ def _write_atomically(
         shutil.rmtree(staged.parent, ignore_errors=True)
 
 
+def _write_in_place(saves: Saves, path: Any, target: Path, write: Callable[[Any], None]) -> bool:
+    """Returns False if there is no room for the script's file. A snapshot just fails."""
+    try:
+        write(path)
+        return True
+    except Exception as error:
+        if not saves.snapshots.is_saving() and _is_disk_full(error, target.parent):
+            return False
+        raise
+
+
 def _write(saves: Saves, value: object, path: Any, write: Callable[[Any], None]) -> None:
     """`write` has native code store `value` under the path that it gets."""
     has_weights = bool(saves.observe(_has_weights, saves, value))
     with writing(saves, path, has_weights) as is_checkpoint:
         target = Path(os.path.realpath(path))
-        if target.exists() and not target.is_file():
+        is_new = not target.exists()
+        if not is_new and not target.is_file():
             return write(path)
         folder = is_checkpoint and saves.observe(saves.protection.staging_folder, target)
-        is_new = not target.exists()
         announce(FileEvent(Change.REPLACE if folder or is_new else Change.WRITE, str(target)))
         with muted():
             if folder:
@@ -123,12 +134,8 @@ def _write(saves: Saves, value: object, path: Any, write: Callable[[Any], None])
                 # torch.save stores the file's name in the file.
                 if _write_atomically(saves, folder / Path(path).name, target, write):
                     return
-            else:
-                try:
-                    return write(path)
-                except Exception as error:
-                    if saves.snapshots.is_saving() or not _is_disk_full(error, target.parent):
-                        raise
+            elif _write_in_place(saves, path, target, write):
+                return
             saves.snapshots.make_room()
             saves.protection.make_room(target.parent)
             if folder and target.exists() and target.stat().st_nlink > 1:

@@ -1,6 +1,7 @@
 #include "apps/worker/dry_run.h"
 
 #include <algorithm>
+#include <array>
 #include <filesystem>
 #include <map>
 #include <set>
@@ -18,6 +19,7 @@
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/model/flash_attention.h"
+#include "teson/plan/blocks.h"
 #include "teson/plan/model_split.h"
 
 namespace teson::apps {
@@ -30,7 +32,8 @@ Result<engine::CapturedModel> capture_pass(const job::Config& config, const std:
 }
 
 struct StageNeeds {
-  std::int64_t bytes = 0;
+  std::int64_t running_bytes = 0;
+  std::int64_t saved_bytes = 0;  // of a pipeline's microbatches in flight
   plan::PassWork work;
 };
 
@@ -52,8 +55,8 @@ StageNeeds needs_of(graph::StageGraphs& rank, int in_flight,
   return {backward.arena_bytes +
               (forward.arena_bytes > backward.arena_bytes ? forward.arena_bytes : 0) +
               std::max(forward.allocated_bytes, backward.allocated_bytes) + forward.constant_bytes +
-              backward.constant_bytes + in_flight * rank.transfers.saved_bytes,
-          backward.work += forward.work};
+              backward.constant_bytes,
+          in_flight * rank.transfers.saved_bytes, backward.work += forward.work};
 }
 
 // Only a GPU's evaluator is planned. A Python model may have nothing to evaluate.
@@ -63,30 +66,89 @@ Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::stri
                           !std::filesystem::exists(folder + "/evaluation.json", code)))
     return 0;
   TESON_TRY(auto forward, capture_pass(config, folder, /*training=*/false));
-  TESON_TRY_VOID(graph::run_passes(forward.graph, engine::passes_left_out(config.train)));
+  TESON_TRY_VOID(engine::optimize(forward.graph, config.train));
   graph::insert_collectives(forward.graph, train::streaming_of(*forward.model));
   return graph::dry_run(forward.graph).bytes();
 }
 
-// Notes the most that any stage needs. The graph is the same for any number of shards above one.
-void note_stage(job::Config config, int stage, graph::StageGraphs& graphs,
-                const train::Model& model, nlohmann::json& found) {
+// The graph is the same for any number of shards above one.
+constexpr std::array shardings = {std::tuple("local", job::Share::update, 1),
+                                  std::tuple("resident", job::Share::update, 2),
+                                  std::tuple("sharded", job::Share::weights, 2)};
+
+struct StageRun {
+  std::map<std::string, StageNeeds> by_sharding;
+  std::vector<std::string> blocks;
+  std::map<std::string, std::int64_t> saved_by_block;
+};
+
+StageRun run_stage(job::Config config, int stage, graph::StageGraphs& graphs,
+                   const train::Model& model) {
   const int in_flight =
       std::min(config.cluster.pipeline_parallel - stage, config.batch.microbatches);
+  const graph::Graph& forward = graphs.forward ? *graphs.forward : graphs.backward;
+  StageRun run{{}, graph::blocks_with_weights(forward), graph::saved_bytes_by_block(forward)};
   config.cluster.context_parallel = 1;
-  for (const auto& [name, share, shards] :
-       {std::tuple("local", job::Share::update, 1), std::tuple("resident", job::Share::update, 2),
-        std::tuple("sharded", job::Share::weights, 2)}) {
+  for (const auto& [name, share, shards] : shardings) {
     config.cluster.share = share;
     config.cluster.shards = shards;
-    const auto [bytes, work] = needs_of(graphs, in_flight, engine::sharding_of(config, model));
-    found[name] = std::max(found.value(name, std::int64_t{0}), bytes);
-    if (work.matmul_flops < found.value("matmul_flops", 0.0)) continue;
-    found.update({{"launches", work.launches},
-                  {"matmul_flops", work.matmul_flops},
-                  {"attention_flops", work.attention_flops},
-                  {"pointwise_bytes", work.pointwise_bytes}});
+    run.by_sharding[name] = needs_of(graphs, in_flight, engine::sharding_of(config, model));
   }
+  return run;
+}
+
+struct StageRuns {
+  StageRun selective, full;
+
+  // Of the bytes that full recomputation does not save, the share of the first so many blocks.
+  double share_of(std::size_t count) {
+    double first = 0, all = 0;
+    for (std::size_t i = 0; i < selective.blocks.size(); ++i) {
+      const std::string& block = selective.blocks[i];
+      const auto bytes = selective.saved_by_block[block] - full.saved_by_block[block];
+      all += std::max(0.0, static_cast<double>(bytes));
+      if (i < count) first = all;
+    }
+    return all > 0 ? first / all : 1;
+  }
+};
+
+// Notes the most that any stage needs, from selective (`share` = 0) to full recomputation (1). The
+// peak is a convex function of that share, so interpolation gives an upper bound. But even one
+// recomputed block needs all of its working memory.
+void note_stage(const StageRuns& stage, double share, nlohmann::json& found) {
+  if (found.is_null()) found = nlohmann::json::object();
+  for (const auto& [name, from] : stage.selective.by_sharding) {
+    const StageNeeds& to = stage.full.by_sharding.at(name);
+    const std::int64_t running =
+        std::max(plan::interpolate(from.running_bytes, to.running_bytes, share),
+                 share > 0 ? to.running_bytes : 0);
+    found[name] = std::max(found.value(name, std::int64_t{0}),
+                           running + plan::interpolate(from.saved_bytes, to.saved_bytes, share));
+    const auto work = [&, least = from.work](auto count) {
+      return plan::interpolate(least.*count, to.work.*count, share);
+    };
+    if (work(&plan::PassWork::matmul_flops) < found.value("matmul_flops", 0.0)) continue;
+    found.update({{"launches", work(&plan::PassWork::launches)},
+                  {"matmul_flops", work(&plan::PassWork::matmul_flops)},
+                  {"attention_flops", work(&plan::PassWork::attention_flops)},
+                  {"pointwise_bytes", work(&plan::PassWork::pointwise_bytes)}});
+  }
+}
+
+// Has an entry for each value of train.recompute.
+nlohmann::json needs_by_recompute(std::vector<StageRuns> stages) {
+  std::size_t blocks = 0;
+  for (const StageRuns& stage : stages)
+    blocks = std::max(blocks, stage.selective.blocks.size());
+  nlohmann::json found;
+  for (StageRuns& stage : stages) {
+    note_stage(stage, 0, found["selective"]);
+    note_stage(stage, 1, found["full"]);
+    for (std::size_t count = 1; count < blocks; ++count)
+      note_stage(stage, stage.share_of(count), found[std::to_string(count)]);
+  }
+  return found;
 }
 
 // A stage between the first and the last is left out if an earlier one of them is as large, since
@@ -115,24 +177,25 @@ Result<nlohmann::json> training_needs(job::Config config, const std::string& fol
     TESON_TRY(model.graph, split->split_layers(std::move(model.graph), 0, 0));
     TESON_TRY(stages, stages_to_run(model.model->parameters(), config.cluster.pipeline_parallel));
   }
-  nlohmann::json found;
+  std::vector<StageRuns> runs;
   for (const int stage : stages) {
     const std::shared_ptr<const train::Model> own = split ? split->part(stage, 0) : model.model;
-    for (const job::Recompute recompute : {job::Recompute::selective, job::Recompute::full}) {
+    const auto run_with = [&](job::Recompute recompute) -> Result<StageRun> {
       config.train.recompute = recompute;
-      const std::vector<std::string> without = engine::passes_left_out(config.train);
       graph::StageGraphs graphs;
       if (split) {
-        TESON_TRY(graphs, split->compile_stage(model.graph, stage, *own, without));
+        TESON_TRY(graphs, split->compile_stage(model.graph, stage, *own, config.train));
       } else {
         graphs.backward = model.graph;
-        TESON_TRY_VOID(graph::run_passes(graphs.backward, without));
+        TESON_TRY_VOID(engine::optimize(graphs.backward, config.train));
       }
-      const auto needs = found.emplace(job::to_string(recompute), nlohmann::json::object()).first;
-      note_stage(config, stage, graphs, *own, *needs);
-    }
+      return run_stage(config, stage, graphs, *own);
+    };
+    StageRuns& both = runs.emplace_back();
+    TESON_TRY(both.selective, run_with(job::Recompute::selective));
+    TESON_TRY(both.full, run_with(job::Recompute::full));
   }
-  return found;
+  return needs_by_recompute(std::move(runs));
 }
 
 }  // namespace

@@ -17,6 +17,7 @@
 #include "teson/graph/dry_run.h"
 #include "teson/graph/passes.h"
 #include "teson/job/config.h"
+#include "teson/job/recompute.h"
 
 namespace teson::apps {
 namespace {
@@ -53,7 +54,8 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
              job::to_string(config.train.compute), graph::count_calls(graph), before);
   std::vector<std::string> without = split(arguments[2]);
   std::ranges::move(engine::passes_left_out(config.train), std::back_inserter(without));
-  TESON_TRY(const auto reports, graph::run_passes(graph, without));
+  TESON_TRY(const auto reports,
+            graph::run_passes(graph, without, job::recomputed_blocks(config.train.recompute)));
   for (const graph::PassReport& report : reports) {
     fmt::print("After the pass {} ({:.1f} ms): {} calls.\n", report.name, report.milliseconds,
                report.nodes);

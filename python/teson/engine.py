@@ -51,8 +51,9 @@ class Engine:
         averaged = routing.averaged_buffers(self.module, settings)
         self.averages = [buffer for buffer in self.buffers if buffer.name in averaged]
         self.weights = Weights(self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings)
-        if settings["train.recompute"] == "full":
-            recompute_blocks(self.module, (buffer.tensor for buffer in self.averages if averaged[buffer.name] is None))
+        if (recompute := settings["train.recompute"]) not in (None, "selective"):
+            count = None if recompute == "full" else recompute
+            recompute_blocks(self.module, (buffer.tensor for buffer in self.averages if averaged[buffer.name] is None), count)
         self.sharding = None
 
     def layout(self):

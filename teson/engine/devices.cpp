@@ -128,16 +128,28 @@ Result<Accelerators> find_accelerators() {
                       c10::impl::VirtualGuardImpl(c10::kPrivateUse1).deviceCount()};
 }
 
+// Calls bind or connect with the name of a claim, among Linux's abstract sockets.
+bool reach_claim(decltype(::connect)* call, const Fd& socket, std::string_view kind,
+                 const std::string& thing, int others) {
+  const std::string name = fmt::format("teson-{}-{}-{}", kind, thing, others);
+  sockaddr_un address{.sun_family = AF_UNIX, .sun_path = {}};
+  const std::size_t length = std::min(name.size(), sizeof(address.sun_path) - 1);
+  std::copy_n(name.begin(), length, address.sun_path + 1);
+  const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
+  return call(socket.get(), reinterpret_cast<const sockaddr*>(&address), bytes) == 0;
+}
+
+std::string claimed_name(c10::DeviceType type, int number) {
+  return type == c10::kCUDA ? Driver().bus_id(number) : std::to_string(number);
+}
+
 // Other processes, such as the evaluator, take no worker's place, and prefer the last GPU. Claims
 // go by bus id, since runs may number their visible GPUs differently.
 int choose_accelerator(const Accelerators& found) {
   const char* const text = std::getenv("TESON_WORKER_RANK");
   const auto rank = parse_number<std::uint16_t>(text != nullptr ? text : "");
   const int first = rank ? *rank % found.count : found.count - 1;
-  const auto name_of = [&](int i) {
-    const int number = (first + i) % found.count;
-    return found.type == c10::kCUDA ? Driver().bus_id(number) : std::to_string(number);
-  };
+  const auto name_of = [&](int i) { return claimed_name(found.type, (first + i) % found.count); };
   return (first + take_least_used(rank ? "gpu" : "gpu-guest", found.count, name_of)) % found.count;
 }
 
@@ -192,19 +204,23 @@ int take_least_used(std::string_view kind, int count,
                     const std::function<std::string(int)>& name_of) {
   for (int others = 0; others < sharers_max; ++others) {
     for (int number = 0; number < count; ++number) {
-      const std::string name = fmt::format(
-          "teson-{}-{}-{}", kind, name_of ? name_of(number) : std::to_string(number), others);
-      sockaddr_un address{.sun_family = AF_UNIX, .sun_path = {}};
-      const std::size_t length = std::min(name.size(), sizeof(address.sun_path) - 1);
-      std::copy_n(name.begin(), length, address.sun_path + 1);
+      const std::string name = name_of ? name_of(number) : std::to_string(number);
       Fd socket(::socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0));
-      const auto bytes = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
-      if (::bind(socket.get(), reinterpret_cast<const sockaddr*>(&address), bytes) != 0) continue;
+      if (!reach_claim(::bind, socket, kind, name, others)) continue;
       (void)socket.release();  // for the life of the process
       return number;
     }
   }
   return 0;
+}
+
+int workers_on(c10::Device device) {
+  const std::string name = claimed_name(device.type(), device.index());
+  const Fd socket(::socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  int workers = 0;
+  for (int others = 0; others < sharers_max; ++others)
+    workers += reach_claim(::connect, socket, "gpu", name, others) ? 1 : 0;
+  return std::max(workers, 1);
 }
 
 std::string device_class(c10::Device device) {

@@ -34,6 +34,9 @@ Result<c10::Device> take_device(const job::TrainSection& settings);
 int take_least_used(std::string_view kind, int count,
                     const std::function<std::string(int)>& name_of = {});
 
+/// How many workers of this machine's runs have claimed the GPU; at least 1.
+int workers_on(c10::Device device);
+
 /// What the bits of a GPU's results depend on: its model, its driver branch and libtorch's build.
 std::string device_class(c10::Device device);
 

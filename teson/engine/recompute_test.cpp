@@ -33,11 +33,11 @@ class Llama {
                           {config.batch.sequences, config.batch.sequence_length + 1}, at::kLong);
   }
 
-  std::unique_ptr<graph::Executor> pass(const Names& without) const {
+  std::unique_ptr<graph::Executor> pass(const Names& without, int blocks = 99) const {
     auto captured = graph::capture(
         parameters_->captured(), tokens_,
         [&](const at::Tensor& tokens) { return model_->loss_sum(tokens); }, true);
-    EXPECT_TRUE(graph::run_passes(captured.value(), without));
+    EXPECT_TRUE(graph::run_passes(captured.value(), without, blocks));
     return graph::Executor::create(std::move(*captured),
                                    parameters_->model()->weights().trained.data(),
                                    {.fill_free_memory = true})
@@ -45,9 +45,10 @@ class Llama {
   }
 
   // The gradient, then the loss.
-  std::vector<float> run(const Names& without) const {
+  std::vector<float> run(const Names& without, int blocks = 99) const {
     std::vector<float> gradient(static_cast<std::size_t>(parameters_->model()->layout().elements));
-    const float loss = pass(without)->run(tokens_.const_data_ptr(), gradient.data()).value();
+    const float loss =
+        pass(without, blocks)->run(tokens_.const_data_ptr(), gradient.data()).value();
     gradient.push_back(loss);
     return gradient;
   }
@@ -68,6 +69,7 @@ TEST(Recompute, changes_no_bit) {
       const std::vector<float> expected = llama.run(none);
       EXPECT_TRUE(llama.run(selective) == expected);
       EXPECT_TRUE(llama.run(full) == expected);
+      EXPECT_TRUE(llama.run(full, 1) == expected);
       // With libtorch's kernels alone.
       Names without = graph::own_kernel_passes();
       const std::vector<float> eager = llama.run(without);
@@ -91,6 +93,9 @@ TEST(Recompute, keeps_what_products_and_attention_made) {
   // own, and what the last norm read.
   const double at_loss = token_bytes * (8192 + 3 * 512);
   EXPECT_LT(static_cast<double>(llama.pass(selective)->bytes()), 1.03 * (8 * block + at_loss));
+  const double three_inputs = 3 * token_bytes * 512;
+  EXPECT_NEAR(static_cast<double>(llama.pass(full, 3)->bytes()), three_inputs + 5 * block + at_loss,
+              block / 2);
   // All of one block at once, with the norms and products between, and in SwiGLU's backward pass
   // four such arrays more; of the others what enters them.
   const double whole = block + token_bytes * (4 * 512 + 2 * 1376);

@@ -4,6 +4,7 @@
 #include <numeric>
 #include <vector>
 
+#include "teson/base/module_name.h"
 #include "teson/graph/internal/call_plan.h"
 #include "teson/graph/internal/call_work.h"
 #include "teson/graph/internal/index.h"
@@ -33,6 +34,21 @@ DryRun dry_run(const Graph& graph) {
     live[call.node] += workspace_of(graph, graph.nodes[call.node]);
   found.allocated_bytes = std::ranges::max(live);
   return found;
+}
+
+std::map<std::string, std::int64_t> saved_bytes_by_block(const Graph& graph) {
+  std::map<std::string, std::int64_t> saved;
+  const std::vector<Lifetime> lives = lifetimes(graph);
+  for (std::size_t i = 0; i < lives.size(); ++i) {
+    const auto [first, last] = lives[i];
+    if (last < first || index(last) == graph.nodes.size()) continue;
+    const Storage& storage = graph.storages[i];
+    const Node& maker = graph.nodes[index(first)];
+    const bool spans_phases = maker.phase != graph.nodes[index(last)].phase;
+    if (storage.place == Place::saved || (storage.place == Place::plan && spans_phases))
+      saved[std::string(block_of(maker.module))] += storage.bytes;
+  }
+  return saved;
 }
 
 }  // namespace teson::graph

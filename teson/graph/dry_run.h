@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <set>
 #include <string>
 
@@ -22,5 +23,8 @@ struct DryRun {
 };
 
 DryRun dry_run(const Graph& graph);
+
+/// The bytes that each block's forward pass saves for the backward pass, by the block's name.
+std::map<std::string, std::int64_t> saved_bytes_by_block(const Graph& graph);
 
 }  // namespace teson::graph

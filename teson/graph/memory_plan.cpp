@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <map>
+#include <utility>
 
 #include "teson/base/check.h"
 #include "teson/graph/internal/round_up.h"
@@ -60,6 +61,43 @@ class Holes {
   std::int64_t end_ = 0;
 };
 
+struct Allocation {
+  std::size_t storage = 0;
+  Lifetime life;
+  std::int64_t bytes = 0, offset = 0;
+};
+
+// Gives each allocation in turn the lowest offset that is free for all of its life.
+MemoryPlan pack_in_order(std::span<const Allocation> allocations, std::size_t storages) {
+  MemoryPlan plan{.offsets = std::vector<std::int64_t>(storages, -1)};
+  std::vector<Allocation> placed;  // by offset
+  for (Allocation next : allocations) {
+    for (const Allocation& other : placed) {
+      if (next.offset + next.bytes <= other.offset) break;
+      if (other.life.first <= next.life.last && next.life.first <= other.life.last)
+        next.offset = std::max(next.offset, other.offset + other.bytes);
+    }
+    placed.insert(std::ranges::upper_bound(placed, next.offset, {}, &Allocation::offset), next);
+    plan.offsets[next.storage] = next.offset;
+    plan.bytes = std::max(plan.bytes, next.offset + next.bytes);
+  }
+  return plan;
+}
+
+// Optimal packing is NP-hard, and no greedy order suits all graphs. So this tries three: the
+// largest first, the largest product of size and lifetime first, and the last to be freed first.
+MemoryPlan pack_offline(std::vector<Allocation> allocations, MemoryPlan best) {
+  const auto try_order = [&](auto priority) {
+    std::ranges::stable_sort(allocations, std::greater(), priority);
+    MemoryPlan plan = pack_in_order(allocations, best.offsets.size());
+    if (plan.bytes < best.bytes) best = std::move(plan);
+  };
+  try_order(&Allocation::bytes);
+  try_order([](const Allocation& of) { return of.bytes * (of.life.last - of.life.first + 1); });
+  try_order([](const Allocation& of) { return std::pair(of.life.last, of.bytes); });
+  return best;
+}
+
 }  // namespace
 
 std::vector<Lifetime> lifetimes(const Graph& graph) {
@@ -96,9 +134,11 @@ MemoryPlan plan_memory(const Graph& graph, std::span<const Lifetime> lifetimes,
     return std::max(alignment, round_up(graph.storages[storage].bytes, alignment));
   };
   std::vector<std::vector<std::size_t>> begins(graph.nodes.size()), ends(graph.nodes.size());
+  std::vector<Allocation> allocations;
   for (std::size_t i = 0; i < graph.storages.size(); ++i) {
     const Lifetime life = lifetimes[i];
     if (!wanted[i] || life.last < life.first) continue;
+    allocations.push_back({i, life, size(i)});
     begins[static_cast<std::size_t>(life.first)].push_back(i);
     if (static_cast<std::size_t>(life.last) < ends.size())
       ends[static_cast<std::size_t>(life.last)].push_back(i);
@@ -111,7 +151,9 @@ MemoryPlan plan_memory(const Graph& graph, std::span<const Lifetime> lifetimes,
       holes.give_back(plan.offsets[storage], size(storage));
   }
   plan.bytes = holes.end();
-  return plan;
+  // On a CPU, memory that was just freed is still in the cache, and buckets lie outside the block.
+  if (graph.target == Target::cpu) return plan;
+  return pack_offline(std::move(allocations), std::move(plan));
 }
 
 }  // namespace teson::graph

@@ -1,8 +1,8 @@
 #include "teson/graph/passes.h"
 
 #include <algorithm>
-#include <array>
 #include <chrono>
+#include <functional>
 #include <string_view>
 
 #include <fmt/format.h>
@@ -14,32 +14,34 @@ namespace {
 
 struct Pass {
   std::string_view name;
-  bool (*apply)(Graph& graph);
+  std::function<bool(Graph& graph)> apply;
   bool own_kernels = false;
   std::optional<Target> only_for = std::nullopt;
 };
 
 // In the order in which they run.
-constexpr std::array passes = {
-    Pass{"simplify", simplify},
-    Pass{"chunk_loss", chunk_loss, true},
-    Pass{"gradients", gradients, true},
-    Pass{"products", products, true, Target::cpu},
-    Pass{"attention", attention, true, Target::cpu},
-    Pass{"dropout", dropout, true, Target::cpu},
-    Pass{"flash_attention", flash_attention, false, Target::gpu},
-    Pass{"balance_attention", balance_attention, false, Target::gpu},
-    Pass{"widen_norms", widen_norms, false, Target::gpu},
-    Pass{"recompute_blocks", recompute_blocks},
-    Pass{"recompute", recompute},
-    Pass{"fuse", fuse, true},
-};
+std::vector<Pass> all_passes(int recomputed) {
+  return {
+      Pass{"simplify", simplify},
+      Pass{"chunk_loss", chunk_loss, true},
+      Pass{"gradients", gradients, true},
+      Pass{"products", products, true, Target::cpu},
+      Pass{"attention", attention, true, Target::cpu},
+      Pass{"dropout", dropout, true, Target::cpu},
+      Pass{"flash_attention", flash_attention, false, Target::gpu},
+      Pass{"balance_attention", balance_attention, false, Target::gpu},
+      Pass{"widen_norms", widen_norms, false, Target::gpu},
+      Pass{"recompute_blocks", [=](Graph& graph) { return recompute_blocks(graph, recomputed); }},
+      Pass{"recompute", recompute},
+      Pass{"fuse", fuse, true},
+  };
+}
 
 }  // namespace
 
 std::vector<std::string> own_kernel_passes() {
   std::vector<std::string> names;
-  for (const Pass& pass : passes)
+  for (const Pass& pass : all_passes(0))
     if (pass.own_kernels) names.emplace_back(pass.name);
   return names;
 }
@@ -50,7 +52,9 @@ std::size_t count_calls(const Graph& graph) {
                     [&](const Node& node) { return !node.empty() && !is_view(graph, node); }));
 }
 
-Result<std::vector<PassReport>> run_passes(Graph& graph, const std::vector<std::string>& without) {
+Result<std::vector<PassReport>> run_passes(Graph& graph, const std::vector<std::string>& without,
+                                           int recomputed) {
+  const std::vector<Pass> passes = all_passes(recomputed);
   for (const std::string& name : without) {
     if (std::none_of(passes.begin(), passes.end(),
                      [&](const Pass& pass) { return pass.name == name; }))

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <limits>
 #include <string>
 #include <vector>
 
@@ -22,9 +23,10 @@ struct PassReport {
 };
 
 /// Runs all passes but those named in `without`, and verifies the graph after each. `failed`: a
-/// pass is wrong. `invalid`: there is no pass of such a name.
+/// pass is wrong. `invalid`: there is no pass of such a name. `recomputed`: see recompute_blocks.
 Result<std::vector<PassReport>> run_passes(Graph& graph,
-                                           const std::vector<std::string>& without = {});
+                                           const std::vector<std::string>& without = {},
+                                           int recomputed = std::numeric_limits<int>::max());
 
 /// Nodes that cost time: no views.
 std::size_t count_calls(const Graph& graph);
@@ -69,7 +71,10 @@ bool widen_norms(Graph& graph);
 
 /// The backward pass computes all work within blocks (modules with a number for a name) again. Only
 /// what enters a block is kept. For where memory is small: it takes as long as the forward pass.
-bool recompute_blocks(Graph& graph);
+/// It leaves out those of blocks_with_weights that follow the first `count`.
+bool recompute_blocks(Graph& graph, int count = std::numeric_limits<int>::max());
+/// The names of the blocks that read parameters, in the order of the forward pass.
+std::vector<std::string> blocks_with_weights(const Graph& graph);
 
 /// The backward pass computes element-wise work again, where its results follow from what is kept
 /// anyway.

@@ -1,4 +1,6 @@
 #include <algorithm>
+#include <span>
+#include <string>
 #include <string_view>
 #include <unordered_map>
 #include <utility>
@@ -209,15 +211,15 @@ class LightWork {
   std::vector<Sources> sources_;  // what has to be kept to have a value in the backward pass
 };
 
-// All work within blocks. What one block reads of another is kept.
-Choice work_of_blocks(const Graph& graph) {
+// All work within blocks but those that are `left_out`. What one block reads of another is kept.
+Choice work_of_blocks(const Graph& graph, std::span<const std::string> left_out) {
   Choice again(graph.nodes.size());
   const std::vector<std::int32_t> made_by = makers(graph);
   for (std::size_t place = 0; place < graph.nodes.size(); ++place) {
     const Node& node = graph.nodes[place];
     const std::string_view block = block_of(node.module);
     if (node.phase == Phase::backward || is_view(graph, node) || block.empty()) continue;
-    again[place] = !node.random && node.adds_to.empty();
+    again[place] = !node.random && node.adds_to.empty() && std::ranges::count(left_out, block) == 0;
     for (const Argument& argument : node.arguments) {
       for (const ValueId value : argument.values) {
         const std::int32_t maker =
@@ -236,8 +238,24 @@ bool recompute(Graph& graph) {
   return Repetition(graph, LightWork(graph).choose()).run();
 }
 
-bool recompute_blocks(Graph& graph) {
-  return Repetition(graph, work_of_blocks(graph)).run();
+std::vector<std::string> blocks_with_weights(const Graph& graph) {
+  const auto is_weight = [&](ValueId value) {
+    return graph.storage_of(value).place == Place::parameter;
+  };
+  std::vector<std::string> blocks;
+  for (const Node& node : graph.nodes) {
+    const std::string_view block = block_of(node.module);
+    if (node.phase == Phase::forward && !block.empty() &&
+        std::ranges::any_of(operands_of(node), is_weight) && std::ranges::count(blocks, block) == 0)
+      blocks.emplace_back(block);
+  }
+  return blocks;
+}
+
+bool recompute_blocks(Graph& graph, int count) {
+  const std::vector<std::string> blocks = blocks_with_weights(graph);
+  const auto left_out = std::span(blocks).subspan(std::min(index(count), blocks.size()));
+  return Repetition(graph, work_of_blocks(graph, left_out)).run();
 }
 
 }  // namespace teson::graph

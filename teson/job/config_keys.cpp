@@ -6,6 +6,7 @@
 
 #include "teson/base/enum_name.h"
 #include "teson/job/presets.h"
+#include "teson/job/recompute.h"
 
 namespace teson::job {
 namespace {
@@ -123,6 +124,27 @@ const ValueLimits any{};
 #define FIELD(path) [](auto& config) -> auto& { return config.path; }
 /// A key is named after its member of Config.
 #define KEY(path, scope, limits, ...) key(#path, scope, limits, FIELD(path), __VA_ARGS__)
+
+// It holds one of its choices or a number.
+ConfigKey recompute_key() {
+  ConfigKey made =
+      KEY(train.recompute, KeyScope::free, whole(1, recomputed_blocks_max),
+          "Activation checkpointing; results are identical. selective: recompute element-wise "
+          "operators, almost free. full: recompute all blocks, up to a third slower. A number: the "
+          "first so many blocks, of each pipeline stage. The eager engine has only selective.",
+          "the least that fits in memory");
+  made.kind = ValueKind::whole;
+  made.read = [](const Config& config) {
+    const auto recompute = config.train.recompute;
+    return is_partial(recompute) ? to_value(recomputed_blocks(recompute)) : to_value(recompute);
+  };
+  made.write = [](Config& config, const ConfigValue& value) {
+    const auto* blocks = std::get_if<std::int64_t>(&value);
+    if (blocks == nullptr) return from_value(config.train.recompute, value);
+    config.train.recompute = recompute_first(static_cast<int>(*blocks));
+  };
+  return made;
+}
 
 std::vector<ConfigKey> run_and_module_keys() {
   using enum KeyScope;
@@ -338,11 +360,7 @@ std::vector<ConfigKey> train_keys() {
           "Memory limit per worker in bytes, such as 12e9. A run estimated to exceed it does not "
           "start. Not checked for a C++ module, or a Python module without train.route.",
           "the GPU's memory, or host memory / workers"),
-      KEY(train.recompute, free, any,
-          "Activation checkpointing; results are identical. selective: recompute element-wise "
-          "operators, almost free. full: recompute whole blocks, up to a third slower; not with "
-          "the eager engine.",
-          "\"selective\" if it fits in memory, else \"full\""),
+      recompute_key(),
       KEY(train.device, plan, any,
           "cuda covers NVIDIA and AMD GPUs (docs/gpu.md); not with the debug engine. auto: cuda if "
           "the launching host has a GPU, but cpu for a Python model.module without train.route; "

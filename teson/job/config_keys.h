@@ -38,7 +38,7 @@ struct ConfigKey {
   ValueKind kind = ValueKind::text;
   bool optional = false;
   ValueLimits limits;
-  std::vector<std::string> choices;  ///< of a text; empty: any
+  std::vector<std::string> choices;  ///< of a text (empty: any), or beside a whole number
   KeyScope scope = KeyScope::free;
   bool amendable = false;    ///< an identity key that `teson train --rewind` may change
   bool takes_empty = false;  ///< a list that may have empty texts

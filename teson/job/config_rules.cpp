@@ -19,6 +19,7 @@
 #include "teson/job/parameter_groups.h"
 #include "teson/job/presets.h"
 #include "teson/job/python_batches.h"
+#include "teson/job/recompute.h"
 #include "teson/job/script_rules.h"
 #include "teson/job/skipped_batches.h"
 #include "teson/net/address.h"
@@ -92,7 +93,8 @@ void check_features(const Config& config, Problems& out) {
        {std::tuple("cluster.share", cluster.shards > 1 && cluster.share != Share::update,
                    sharded_gradients),
         std::tuple(split.c_str(), !split.empty(), model_parallelism),
-        std::tuple("train.recompute", config.train.recompute == Recompute::full, full_recompute),
+        std::tuple("train.recompute", recomputed_blocks(config.train.recompute) > 0,
+                   full_recompute),
         std::tuple("data.document_masking", config.data.document_masking == true, conversations),
         std::tuple("lora.rank", config.lora.rank > 0, lora),
         std::tuple("train.generate_tokens", config.train.generate_tokens > 0, generation)}) {

@@ -197,6 +197,11 @@ TEST(Config, rules_between_keys_blame_a_key_at_its_place) {
   EXPECT_THAT(error_of(parse("[train]\nrecompute = 'full'\nengine = 'eager'")),
               HasSubstr("train.recompute: train.engine = \"eager\" does not support full "
                         "activation checkpointing"));
+  EXPECT_THAT(error_of(parse("[train]\nrecompute = 3\nengine = 'eager'")),
+              HasSubstr("does not support"));
+  EXPECT_THAT(error_of(parse("[train]\nrecompute = 255")),
+              HasSubstr("\"full\", or a whole number from 1 to 254"));
+  EXPECT_THAT(to_toml(parse("[train]\nrecompute = 254").value()), HasSubstr("recompute = 254\n"));
   EXPECT_THAT(error_of(parse("[cluster]\nmin_replicas = 3")),
               HasSubstr("expected at most cluster.replicas = 2, found 3"));
   EXPECT_THAT(error_of(parse("[checkpoint]\ninterval = \"10\"")), HasSubstr("a time such as"));

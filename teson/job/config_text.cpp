@@ -5,6 +5,7 @@
 #include "teson/base/hash.h"
 #include "teson/console/nearest.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/recompute.h"
 
 namespace teson::job {
 namespace {
@@ -72,7 +73,7 @@ std::string_view to_string(EngineKind kind) {
   return enum_name(kind);
 }
 std::string_view to_string(Recompute recompute) {
-  return enum_name(recompute);
+  return is_partial(recompute) ? "partial" : enum_name(recompute);
 }
 std::string_view to_string(Route route) {
   return route == Route::automatic ? "auto" : enum_name(route);

@@ -79,7 +79,9 @@ std::string expected_of(const ConfigKey& key) {
     case ValueKind::boolean:
       return "true or false";
     case ValueKind::whole:
-      return fmt::format("a whole number from {} to {}", limits.whole_low, limits.whole_high);
+      return fmt::format("{}a whole number from {} to {}",
+                         key.choices.empty() ? "" : joined(key.choices) + ", or ", limits.whole_low,
+                         limits.whole_high);
     case ValueKind::real:
       return fmt::format("a number {} {} {} {}", limits.low_open ? "above" : "from", limits.low,
                          limits.high_open ? "to below" : "to", limits.high);
@@ -95,6 +97,9 @@ std::string expected_of(const ConfigKey& key) {
 
 bool check_value(const ConfigKey& key, const ConfigValue& value) {
   if (std::holds_alternative<std::monostate>(value)) return key.optional;
+  const auto* text = std::get_if<std::string>(&value);
+  if (text != nullptr && !key.choices.empty())
+    return std::find(key.choices.begin(), key.choices.end(), *text) != key.choices.end();
   switch (key.kind) {
     case ValueKind::boolean:
       return std::holds_alternative<bool>(value);
@@ -107,14 +112,8 @@ bool check_value(const ConfigKey& key, const ConfigValue& value) {
       const auto* number = std::get_if<double>(&value);
       return number != nullptr && check_real(key.limits, *number);
     }
-    case ValueKind::text: {
-      const auto* text = std::get_if<std::string>(&value);
-      if (text == nullptr) return false;
-      if (!key.choices.empty()) {
-        return std::find(key.choices.begin(), key.choices.end(), *text) != key.choices.end();
-      }
-      return check_length(key, text->size()) && is_plain_text(*text);
-    }
+    case ValueKind::text:
+      return text != nullptr && check_length(key, text->size()) && is_plain_text(*text);
     case ValueKind::list: {
       const auto* list = std::get_if<std::vector<std::string>>(&value);
       return list != nullptr && check_length(key, list->size()) &&

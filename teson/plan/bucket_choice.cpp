@@ -8,6 +8,7 @@
 #include <string_view>
 #include <utility>
 
+#include "teson/plan/blocks.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/memory.h"
 
@@ -57,10 +58,10 @@ std::vector<Unit> units_of(const Model& model, bool whole_blocks) {
   return units;
 }
 
-// Hooks and full activation checkpointing need a block's weights all at once.
+// Hooks and recomputation need a block's weights all at once.
 std::vector<Stage> stages_of(const job::Config& config, const Model& model, double flop_s) {
-  const bool recomputes = config.train.recompute == job::Recompute::full;
-  std::vector<Unit> units = units_of(model, model.has_hooks || recomputes);
+  const double recomputed = recomputed_share(config, model.parameters);
+  std::vector<Unit> units = units_of(model, model.has_hooks || recomputed > 0);
   const bool has_table = model.vocabulary > 0 && units.front().block.empty();
   if (has_table && model.tied_head) units.push_back(units.front());
   if (has_table) units.front().parameters = 0;
@@ -74,7 +75,8 @@ std::vector<Stage> stages_of(const job::Config& config, const Model& model, doub
   std::vector<Stage> stages;
   for (Unit& unit : units) {
     const double share_s = token_s * static_cast<double>(unit.parameters) / std::max(all, 1.0);
-    const double again = recomputes && !unit.block.empty() ? flops.blocks * all / in_blocks : 0;
+    const double again =
+        unit.block.empty() ? 0 : recomputed * flops.blocks * all / std::max(in_blocks, 1.0);
     stages.push_back({.reads = std::move(unit.reads),
                       .forward_s = share_s * (flops.blocks + flops.head),
                       .backward_s = share_s * (flops.backward + again),
@@ -137,7 +139,8 @@ BucketCost BucketModel::replay(const std::vector<std::int64_t>& cuts,
   CollectiveCosts costs = costs_;
   costs.gather_s *= slowdown;
   costs.scatter_s *= slowdown;
-  const std::int64_t window = prefetch_window(cuts, parameters_in(prefetch_mb));
+  std::int64_t window = prefetch_window(cuts, parameters_in(prefetch_mb));
+  if (on_device_ && !prefetch_mb) window = default_gpu_window(model_.parameters, window);
   BucketCost cost{.window_mb = static_cast<double>(window) / parameters_per_mb};
   const auto add = [&](int passes, Gathers gathers, bool scatters) {
     if (passes == 0) return;

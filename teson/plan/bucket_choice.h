@@ -12,7 +12,7 @@
 namespace teson::plan {
 
 /// cluster.bucket_mb and cluster.prefetch_mb. A worker takes unset ones as default_bucket_mb and
-/// the largest bucket.
+/// the largest bucket, or on a GPU default_gpu_window.
 struct BucketSizes {
   std::optional<double> bucket_mb, prefetch_mb;
 

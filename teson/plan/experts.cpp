@@ -4,6 +4,7 @@
 #include <map>
 #include <string_view>
 
+#include "teson/plan/blocks.h"
 #include "teson/plan/memory.h"
 
 namespace teson::plan {
@@ -36,7 +37,7 @@ ExpertCost expert_cost(const job::Config& config, const Model& model, const Devi
   const double tokens = passes * config.batch.sequences * config.batch.sequence_length;
   const int degree = config.cluster.expert_parallel.value_or(1), shards = config.cluster.shards;
   const auto width = static_cast<double>(weight_bytes(config, model));
-  const double forwards = config.train.recompute == job::Recompute::full ? 2 : 1;
+  const double forwards = 1 + recomputed_share(config, model.parameters);
   ExpertCost cost;
   for (const auto& [name, layer] : expert_layers(model)) {
     const auto trained = static_cast<double>(layer.trained);

@@ -1,6 +1,9 @@
 #include "teson/plan/gpu_memory.h"
 
+#include <bit>
+
 #include "teson/job/model_kind.h"
+#include "teson/job/recompute.h"
 #include "teson/plan/device.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/plan/lane_sums.h"
@@ -50,6 +53,54 @@ std::int64_t nccl_bytes(const job::ClusterSection& cluster, const Mesh& mesh) {
   return nccl_channels_max * mebibytes << 20;
 }
 
+// A worker's partial sums of the gradient.
+class PartialSums {
+ public:
+  PartialSums(const job::Config& config, const Mesh& mesh, std::int64_t parameters)
+      : waves_(mesh.waves),
+        totals_(mesh.replicas > 1 ? 1 : 0),
+        usual_(lane_sums(mesh) - totals_),
+        in_recovery_(lane_sums_in_recovery(config, mesh) - totals_),
+        shard_(std::max<std::int64_t>(1, master_bytes * parameters / mesh.shards)),
+        round_(totals_ * master_bytes * receive_elements(parameters)) {}
+
+  // The all-reduce receives in a buffer of this size, and stages offloaded sums in another.
+  std::int64_t round_bytes() const { return round_; }
+  std::int64_t taken_over_bytes() const { return (in_recovery_ - usual_) * shard_; }
+
+  // `spare`: the bytes that are left beside the first sum. Where they do not cover a recovery, a
+  // survivor takes no more than usual, which leaves the rest to the evaluator.
+  SumPlacement place(double spare) const {
+    const auto room_in = [&](double bytes) {
+      return 1 + static_cast<int>(std::clamp(bytes / static_cast<double>(shard_), 0.0, 1e6));
+    };
+    if (const int room = room_in(spare) - totals_; room >= in_recovery_)
+      return {.on_device = room, .reduces_in_place = false};
+    const int on_device = std::min(usual_, room_in(spare - static_cast<double>(round_)));
+    return {.on_device = on_device, .pinned = usual_ - on_device};
+  }
+
+  // `memory` has all sums on the device before.
+  void offload_if_full(GpuMemory& memory) const {
+    const std::int64_t with_one = memory.device.total() - (usual_ + totals_ - 1) * shard_;
+    const SumPlacement sums = place(memory.usable() - static_cast<double>(with_one));
+    if (!sums.reduces_in_place) return;
+    memory.reduces_in_place = true;
+    memory.device.gradients -= (sums.pinned + totals_) * shard_;
+    // libtorch rounds pinned memory up to a power of two.
+    const auto pinned = static_cast<std::int64_t>(std::bit_ceil(static_cast<std::size_t>(shard_)));
+    memory.host_sums = sums.pinned * pinned + taken_over_bytes();
+    memory.recovery_peak = memory.device.total() + std::min(round_, memory.host_sums);
+    memory.offloaded_bytes = offloads_per_step(waves_, sums.on_device) * shard_;
+  }
+
+ private:
+  int waves_;
+  int totals_;  // 1 if there is a sum over several replicas, which the next two leave out
+  int usual_, in_recovery_;
+  std::int64_t shard_, round_;
+};
+
 }  // namespace
 
 GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
@@ -57,28 +108,46 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
   const Mesh mesh(config, placement);
   const PassMemory& pass = passes.of(config);
   const Model& model = passes.model(config);
-  const std::int64_t shard = master_bytes * model.trained / mesh.shards;
-  const std::int64_t taken_over = shard * (lane_sums_in_recovery(config, mesh) - lane_sums(mesh));
-  GpuMemory memory{.device = gpu_state(config, model, placement),
-                   .survivors = planned_survivors(config, mesh),
-                   .evaluation = config.train.evaluate_batches > 0 ? pass.evaluation : 0,
-                   .nccl = nccl_bytes(config.cluster, mesh),
-                   .host_program = program_resident_bytes(model),
-                   .host_checkpoint = 3 * shard,
-                   .capacity = capacity};
-  const auto choose = [&](job::Recompute recompute) {
+  const bool is_measured = pass.source.kind == PassSource::Kind::dry_run;
+  const PartialSums sums(config, mesh, model.trained);
+  const GpuMemory state{.device = gpu_state(config, model, placement),
+                        .survivors = planned_survivors(config, mesh),
+                        .evaluation = config.train.evaluate_batches > 0 ? pass.evaluation : 0,
+                        .nccl = nccl_bytes(config.cluster, mesh),
+                        .host_program = program_resident_bytes(model),
+                        .host_checkpoint = 3 * (master_bytes * model.trained / mesh.shards),
+                        .capacity = capacity};
+  const auto with = [&](job::Recompute recompute) {
     const auto& bytes = pass.with(recompute);
+    GpuMemory memory = state;
     memory.recompute = recompute;
     memory.device.activations = mesh.shards == 1    ? bytes.local
                                 : placement.weights ? bytes.sharded
                                                     : bytes.resident;
-    memory.recovery_peak = memory.device.total() + taken_over;
+    memory.recovery_peak = memory.device.total() + sums.taken_over_bytes();
+    if (is_measured) sums.offload_if_full(memory);
+    return memory;
   };
-  choose(config.train.recompute.value_or(job::Recompute::selective));
-  if (!memory.fits() && !config.train.recompute &&
-      job::supports(config, job::Feature::full_recompute))
-    choose(job::Recompute::full);
-  return memory;
+  GpuMemory memory = with(config.train.recompute.value_or(job::Recompute::selective));
+  if (config.train.recompute || !job::supports(config, job::Feature::full_recompute) ||
+      (memory.fits() && !memory.reduces_in_place))
+    return memory;
+  const int counts =
+      is_measured ? std::min(static_cast<int>(pass.partial.size()), job::recomputed_blocks_max) : 0;
+  for (int blocks = 0; blocks <= counts; ++blocks) {
+    if (blocks > 0) memory = with(job::recompute_first(blocks));
+    if (memory.fits() && memory.evaluation_fits() && memory.offloaded_bytes == 0) return memory;
+  }
+  return with(job::Recompute::full);
+}
+
+SumPlacement place_sums(const job::Config& config, std::int64_t parameters, std::int64_t peak_bytes,
+                        double capacity) {
+  const Mesh mesh(config, placement_of(config));
+  const PartialSums sums(config, mesh, parameters);
+  const GpuMemory memory{.nccl = nccl_bytes(config.cluster, mesh), .capacity = capacity};
+  // The all-reduce allocates its receive buffer only after the first passes.
+  return sums.place(memory.usable() - static_cast<double>(peak_bytes + sums.round_bytes()));
 }
 
 }  // namespace teson::plan

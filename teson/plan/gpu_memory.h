@@ -7,6 +7,7 @@
 #include "teson/plan/memory.h"
 #include "teson/plan/pass_memory.h"
 #include "teson/plan/placement.h"
+#include "teson/plan/sum_placement.h"
 
 namespace teson::plan {
 
@@ -29,8 +30,13 @@ struct GpuMemory {
   std::int64_t host_program = 0;
   std::int64_t host_checkpoint = 0;  ///< pageable
   double capacity = 0;
+  bool reduces_in_place = false;     ///< see SumPlacement
+  std::int64_t host_sums = 0;        ///< offloaded partial sums, at their peak in recovery
+  std::int64_t offloaded_bytes = 0;  ///< to the host in each step, while no replica is missing
 
-  std::int64_t host_peak() const { return host_program + host_checkpoint + pinned_bytes_max; }
+  std::int64_t host_peak() const {
+    return host_program + host_checkpoint + host_sums + pinned_bytes_max;
+  }
   bool fits() const { return has_room_for(recovery_peak); }
   /// The evaluator has a context of its own, and may run during a recovery.
   bool evaluation_fits() const {
@@ -45,9 +51,15 @@ struct GpuMemory {
   double usable() const { return capacity - reserve(); }
 };
 
-/// For a valid configuration. An unset train.recompute becomes "full" if
-/// "selective" does not fit `capacity`.
+/// For a valid configuration. An unset train.recompute becomes the least that fits `capacity`.
+/// Offloading in every step is slower than recomputing, and so comes last. An estimate of the pass
+/// is too rough to fill a GPU by: it gives "selective" or "full", and counts on no offloading.
 GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
                         PassMemoryCache& passes, double capacity);
+
+/// The choice of a worker whose passes have peaked at `peak_bytes` with one sum. gpu_memory_of
+/// predicts it by the same rule. `parameters`: the trained ones of the worker's part of the model.
+SumPlacement place_sums(const job::Config& config, std::int64_t parameters, std::int64_t peak_bytes,
+                        double capacity);
 
 }  // namespace teson::plan

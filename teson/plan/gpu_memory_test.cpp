@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/job/recompute.h"
 #include "teson/plan/plan_testing.h"
 
 namespace teson::plan {
@@ -36,7 +37,7 @@ class GpuPlan : public testing::Test {
 
 TEST_F(GpuPlan, counts_the_bytes_of_each_sharding_mode) {
   const auto peak = [&](std::vector<std::string> overrides) {
-    overrides.emplace_back("train.recompute=selective");
+    overrides.emplace_back("train.memory_budget=1e12");  // nothing is recomputed or offloaded
     return with(overrides).worker.memory.total() - workspace - 2 * receive;
   };
   // The state and five sums take (12 + 20) / 8 bytes per parameter.
@@ -63,12 +64,51 @@ TEST_F(GpuPlan, recovery_and_the_reserve_decide_what_fits) {
   EXPECT_EQ(json["fits"], true);
   // 32 channels of 12 MiB for seven peers and the all-gather, and of 4 MiB for the other replicas.
   EXPECT_EQ(json["nccl_bytes"], std::int64_t{32} * (9 * 12 + 4) << 20);
-  EXPECT_EQ(with({"train.memory_budget=81.6e9"}).worker.recompute, job::Recompute::selective);
-  EXPECT_EQ(with({"train.memory_budget=81.5e9"}).worker.recompute, job::Recompute::full);
-  EXPECT_FALSE(with({"train.memory_budget=61.5e9"}).worker.gpu->fits());
+  EXPECT_FALSE(with({"train.memory_budget=81.6e9"}).worker.gpu->reduces_in_place);
+  EXPECT_TRUE(with({"train.memory_budget=81.5e9"}).worker.gpu->reduces_in_place);
   EXPECT_EQ(with({"cluster.min_replicas=1"}).worker.gpu->survivors, 4);
   for (const char* fixed : {"cluster.min_replicas=8", "train.mode=elastic"})
     EXPECT_EQ(with({fixed}).worker.gpu->recovery_peak, 62'792'657'920);
+}
+
+// A block has 218,112,000 parameters, and the head 525,336,576.
+TEST_F(GpuPlan, prefetches_one_block) {
+  EXPECT_EQ(with({}).worker.bucket_cost.value().window_mb, 4.0 * 218'112'000 / (1 << 20));
+}
+
+// Eight lanes take four sums of 4.015 GB. In recovery there are three more.
+TEST_F(GpuPlan, a_full_gpu_offloads_sums_in_recovery_before_it_does_in_every_step) {
+  constexpr std::int64_t shard = 4 * parameters / 8;
+  const WorkerPlan roomy = with({"train.memory_budget=80e9"}).worker;
+  EXPECT_EQ(roomy.recompute, job::Recompute::selective);
+  EXPECT_EQ(roomy.gpu->recovery_peak, 7 * shard + workspace + 3 * receive + 30 * giga);
+  EXPECT_EQ(roomy.gpu->host_sums, 3 * shard);
+  EXPECT_EQ(roomy.offload_s, 0);
+  // With one sum it needs 27.00 GB, beside 3 GB and a tenth of the GPU.
+  EXPECT_FALSE(with({"train.memory_budget=33.3e9"}).worker.gpu->fits());
+  const WorkerPlan tight = with({"train.memory_budget=33.4e9"}).worker;
+  EXPECT_TRUE(tight.gpu->fits());
+  EXPECT_EQ(tight.memory.gradients, shard);
+  EXPECT_EQ(tight.gpu->host_sums, 3 * (std::int64_t{4} << 30) + 3 * shard);
+  EXPECT_NEAR(tight.offload_s, 7 * 2 * 4.015 / 25, 0.001);
+  // With two, a sum leaves before the lanes 3, 5 and 7.
+  EXPECT_EQ(with({"train.memory_budget=38e9"}).worker.gpu->offloaded_bytes, 3 * shard);
+}
+
+// Beside the pass: 29.05 GB of state, sums and buffers, 4.5 for the evaluator and 6.76 in reserve.
+TEST_F(GpuPlan, recomputes_the_fewest_blocks_that_leave_room_for_the_evaluator) {
+  auto output = nlohmann::json::parse(*output_);
+  for (int blocks = 1; blocks < 20; ++blocks)
+    output[std::to_string(blocks)] = {
+        {"local", 0}, {"resident", 0}, {"sharded", (30 - blocks) * giga}};
+  output_ = output.dump();
+  EXPECT_EQ(with({"train.memory_budget=70.4e9"}).worker.recompute, job::Recompute::selective);
+  EXPECT_EQ(with({"train.memory_budget=70.2e9"}).worker.recompute, job::recompute_first(1));
+  EXPECT_THAT(to_text(with({"train.memory_budget=60e9"})), testing::HasSubstr("With 11-block"));
+  EXPECT_EQ(with({"train.memory_budget=60e9", "train.evaluate_batches=0"}).worker.recompute,
+            job::recompute_first(6));
+  EXPECT_EQ(with({"train.memory_budget=51e9"}).worker.recompute, job::Recompute::full);
+  EXPECT_EQ(with({"train.recompute=99"}).worker.memory.activations, 10 * giga);
 }
 
 // The evaluator's 3 GB and its context's 1.5 GB come on top of the 81.6 GB above.
@@ -78,8 +118,8 @@ TEST_F(GpuPlan, the_evaluator_must_fit_during_a_recovery) {
 }
 
 TEST_F(GpuPlan, names_a_layout_with_the_same_global_batch) {
-  const std::vector<std::string> accumulating = {"cluster.share=update", "batch.lanes=64",
-                                                 "batch.microbatches=8"};
+  const std::vector<std::string> accumulating = {
+      "cluster.share=update", "batch.lanes=64", "batch.microbatches=8", "train.memory_budget=80e9"};
   EXPECT_THAT(with(accumulating).layout.value().overrides,
               ElementsAre("cluster.share=weights", "batch.lanes=512", "batch.microbatches=1"));
   EXPECT_EQ(dry_runs_, 2);
@@ -131,11 +171,13 @@ TEST(GpuSpeed, is_within_15_percent_of_torchtitans_eager_runs) {
 // Two reduce-scatters and one all-gather move 10 bytes per parameter: 7/8 within the node, and half
 // of an eighth to the other node. The all-reduce sends half of a shard twice.
 TEST_F(GpuPlan, sends_in_two_stages) {
-  const WorkerPlan worker = with({"cluster.share=update", "cluster.shards=16", "cluster.replicas=2",
-                                  "cluster.min_replicas=1", "batch.lanes=64"})
-                                .worker;
+  const WorkerPlan worker =
+      with({"cluster.share=update", "cluster.shards=16", "cluster.replicas=2",
+            "cluster.min_replicas=1", "batch.lanes=64", "cluster.prefetch_mb=2004"})
+          .worker;
   EXPECT_EQ(worker.intra_node_bytes, 10 * parameters * 7 / 8);
   EXPECT_EQ(worker.sent_bytes - worker.intra_node_bytes, (10 + 4) * parameters / 16);
+  // The window is as large as the head, and so hides its collectives.
   // At full link rates the embedding's 5.25 GB take 10.2 + 6.6 ms, and the all-reduce 40.2 ms.
   // Latencies and the first block, whose 2.18 GB queue beside the embedding, add at most 2 + 7 ms.
   EXPECT_GT(worker.exposed_communication_s, 0.057 / 0.75);

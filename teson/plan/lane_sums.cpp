@@ -80,4 +80,18 @@ int lane_sums_in_recovery(const job::Config& config, const Mesh& mesh) {
   return peak + 1;
 }
 
+// Replays train::LaneGradients, which offloads the oldest sum and merges the newest ones.
+int offloads_per_step(int waves, int on_device) {
+  int offloads = 0, held = 0;
+  for (int wave = 0; wave < waves; ++wave) {
+    if (held == on_device) {
+      ++offloads;
+      --held;
+    }
+    const int merged = std::countr_one(static_cast<unsigned>(wave));
+    held = std::max(0, held - merged) + 1;
+  }
+  return offloads;
+}
+
 }  // namespace teson::plan

@@ -18,4 +18,7 @@ int planned_survivors(const job::Config& config, const Mesh& mesh);
 /// several failures in a row within one step can need more.
 int lane_sums_in_recovery(const job::Config& config, const Mesh& mesh);
 
+/// How many partial sums go to the host and back in a step, if the device holds `on_device`.
+int offloads_per_step(int waves, int on_device);
+
 }  // namespace teson::plan

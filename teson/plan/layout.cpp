@@ -105,6 +105,8 @@ class LayoutSearch {
       return std::nullopt;
     const GpuMemory memory = gpu_memory_of(tried, placement, passes_, capacity_);
     if (!memory.fits()) return std::nullopt;
+    // Recomputing is faster than offloading.
+    if (memory.offloaded_bytes > 0 && memory.recompute != job::Recompute::full) return std::nullopt;
     return Layout{std::move(overrides), tried.cluster.workers(), memory.recovery_peak};
   }
 

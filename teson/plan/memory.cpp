@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "teson/job/model_kind.h"
+#include "teson/plan/blocks.h"
 #include "teson/plan/bucket_choice.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/checkpoint_staging.h"
@@ -111,7 +112,8 @@ Passing passing_of(const job::Config& config, const Model& model, const Placemen
   return most;
 }
 
-std::int64_t llama_activations(const job::Config& config, const job::ModelShape& shape) {
+std::int64_t llama_activations(const job::Config& config, const job::ModelShape& shape,
+                               bool recomputes) {
   const bool eager = config.train.engine == job::EngineKind::eager;
   const bool at_once = eager || config.train.engine == job::EngineKind::debug;  // all logits are
   const std::int64_t narrow = compute_bytes(config), wide = master_bytes;
@@ -128,7 +130,7 @@ std::int64_t llama_activations(const job::Config& config, const job::ModelShape&
   std::int64_t light = 2 * (wide + narrow) * shape.dimension + 2 * narrow * shape.feed_forward;
   if (narrow < wide) light += (wide - narrow) * (queries + 2 * keys) + narrow * queries;
   if (shape.query_key_norm) light += (wide + narrow) * (queries + keys);
-  const bool full = !eager && config.train.recompute == job::Recompute::full;
+  const bool full = !eager && recomputes;
   const std::int64_t kept = shape.layers * (full ? entering : products + (eager ? light : 0));
 
   // Beside that, the most is there at the loss, or in the last block's SwiGLU. Gradients of
@@ -154,11 +156,10 @@ std::int64_t llama_activations(const job::Config& config, const job::ModelShape&
 }
 
 // Autograd keeps about the inputs and outputs of every matmul, and has the logits three times.
-std::int64_t estimated_activations(const job::Config& config, const Model& model) {
+std::int64_t estimated_activations(const job::Config& config, const Model& model, bool recomputes) {
   const std::int64_t tokens = std::int64_t{config.batch.sequences} * config.batch.sequence_length;
-  const std::int64_t kept = config.train.recompute == job::Recompute::full
-                                ? model.blocks * model.dimension + model.block_width
-                                : model.all_widths;
+  const std::int64_t kept =
+      recomputes ? model.blocks * model.dimension + model.block_width : model.all_widths;
   return tokens *
          (compute_bytes(config) * (kept + model.block_width) + 3 * master_bytes * model.vocabulary);
 }
@@ -225,8 +226,11 @@ job::Recompute choose_recompute(const job::Config& config, const Placement& plac
 }
 
 std::int64_t activation_bytes(const job::Config& config, const Model& model) {
-  return model.llama ? llama_activations(config, *model.llama)
-                     : estimated_activations(config, model);
+  const auto with = [&](bool recomputes) {
+    return model.llama ? llama_activations(config, *model.llama, recomputes)
+                       : estimated_activations(config, model, recomputes);
+  };
+  return interpolate(with(false), with(true), recomputed_share(config, model.parameters));
 }
 
 }  // namespace teson::plan

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "teson/base/module_name.h"
+#include "teson/job/recompute.h"
 #include "teson/plan/memory.h"
 #include "teson/plan/model_split.h"
 
@@ -68,8 +69,8 @@ ActivationTraffic activation_traffic(const Model& whole, const job::Config& conf
                                      const Device& device, int ranks_per_node) {
   const job::ClusterSection& cluster = config.cluster;
   const double tensor = cluster.tensor_parallel, context = cluster.context_parallel;
-  const bool recomputes = config.train.recompute == job::Recompute::full;
   const double blocks = static_cast<double>(whole.blocks) / cluster.pipeline_parallel;
+  const double again = job::recomputed_share(config.train.recompute, blocks);
   const double column = static_cast<double>(compute_bytes(config)) * config.batch.sequences *
                         config.batch.sequence_length / context;
   const auto hidden = static_cast<double>(whole.dimension);
@@ -84,14 +85,14 @@ ActivationTraffic activation_traffic(const Model& whole, const job::Config& conf
   };
   // A block has two all-gathers and two reduce-scatters in each direction, and repeats two or three
   // of them in the backward pass. Embedding and head have two each.
-  add(blocks * (recomputes ? 11 : 10) + 4.0 / cluster.pipeline_parallel,
+  add(blocks * (10 + again) + 4.0 / cluster.pipeline_parallel,
       column * hidden * (tensor - 1) / tensor, 1);
   // Queries, keys, values and output, or their gradients.
   const auto& llama = whole.llama;
   const double heads =
       llama ? static_cast<double>((llama->heads + llama->kv_heads) * llama->head_size()) / 2
             : hidden;
-  add(4 * blocks * (recomputes ? 3 : 2), column * heads / tensor * (context - 1) / context,
+  add(4 * blocks * (2 + again), column * heads / tensor * (context - 1) / context,
       cluster.tensor_parallel * cluster.context_parallel);
   add(std::min(2, cluster.pipeline_parallel - 1),
       cluster.pipeline_parallel > 1 ? column * hidden / tensor : 0, cluster.workers_per_replica());

@@ -5,6 +5,8 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/json.h"
+#include "teson/job/recompute.h"
+#include "teson/plan/blocks.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/experts.h"
 #include "teson/plan/memory.h"
@@ -44,8 +46,16 @@ PassMemory estimate_pass(job::Config config, const Model& model, std::string rea
   for (const job::Parameter& each : model.parameters)
     if (each.stays_with_owner)
       evaluated = std::max(evaluated, weight_bytes(config, model) * each.elements);
-  return {.selective = with(job::Recompute::selective),
-          .full = with(job::Recompute::full),
+  const auto selective = with(job::Recompute::selective), full = with(job::Recompute::full);
+  std::vector<PassMemory::BySharding> partial;
+  const auto blocks = static_cast<int>(block_sizes(model.parameters).size());
+  for (int count = 1; count < blocks; ++count) {
+    const std::int64_t more = (selective.local - full.local) * (blocks - count) / blocks;
+    partial.push_back({full.local + more, full.resident + more, full.sharded + more});
+  }
+  return {.selective = selective,
+          .full = full,
+          .partial = std::move(partial),
           .evaluation = 2 * evaluated + std::max(in_block, 2 * logits),
           .source = {model.block_width > 0 ? PassSource::Kind::estimate : PassSource::Kind::unknown,
                      std::move(reason)}};
@@ -67,11 +77,19 @@ Result<PassMemory> parse_dry_run(const std::string& output) {
   PassMemory pass{.selective = read("selective"),
                   .full = read("full"),
                   .evaluation = fields.whole<std::int64_t>("evaluation")};
+  for (int count = 1; fields.is_set(std::to_string(count).c_str()); ++count)
+    pass.partial.push_back(read(std::to_string(count).c_str()));
   TESON_TRY_VOID(fields.check());
   return pass;
 }
 
 }  // namespace
+
+const PassMemory::BySharding& PassMemory::with(std::optional<job::Recompute> recompute) const {
+  const auto blocks = static_cast<std::size_t>(job::recomputed_blocks(recompute));
+  if (blocks == 0) return selective;
+  return blocks <= partial.size() ? partial[blocks - 1] : full;
+}
 
 PassMemoryCache::Split PassMemoryCache::split_of(const job::Config& config) {
   const job::ClusterSection& cluster = config.cluster;

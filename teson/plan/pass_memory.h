@@ -8,6 +8,7 @@
 #include <string>
 #include <tuple>
 #include <utility>
+#include <vector>
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
@@ -35,12 +36,11 @@ struct PassMemory {
     std::optional<PassWork> work{};  ///< from a dry run; of the stage with most FLOPs
   };
   BySharding selective, full;
-  std::int64_t evaluation = 0;  ///< all that the evaluator process allocates
+  std::vector<BySharding> partial{};  ///< with 1, 2, … recomputed blocks, but not all
+  std::int64_t evaluation = 0;        ///< all that the evaluator process allocates
   PassSource source;
 
-  const BySharding& with(std::optional<job::Recompute> recompute) const {
-    return recompute == job::Recompute::full ? full : selective;
-  }
+  const BySharding& with(std::optional<job::Recompute> recompute) const;
 };
 
 /// Returns what `teson-worker dry-run` prints for a configuration.

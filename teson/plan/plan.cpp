@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "teson/job/model_kind.h"
+#include "teson/plan/blocks.h"
 #include "teson/plan/experts.h"
 #include "teson/plan/model_parallel.h"
 
@@ -22,6 +23,8 @@ constexpr double fused_update_bytes = 38, unfused_update_bytes = 253;
 // bucket takes over TCP. The others are assumed.
 constexpr double cpu_latency_s = 200e-6, cpu_launch_s = 100e-6;
 constexpr double node_latency_s = 15e-6, network_latency_s = 50e-6, gpu_launch_s = 5e-6;
+// Bytes per second between a GPU and pinned memory. Assumed: PCIe 4.0 x16, or half of 5.0.
+constexpr double host_copy_rate = 25e9;
 
 double peak_flops(const job::Config& config, const Device& device) {
   const bool is_bf16 = config.train.compute == job::Compute::bf16;
@@ -44,7 +47,7 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
                         batch.sequence_length;
   const double token_s = flop_seconds(config, device);
   const Operations& operations = model.operations;
-  const double again = config.train.recompute == job::Recompute::full ? operations.blocks : 0;
+  const double again = recomputed_share(config, model.parameters) * operations.blocks;
   const double updated = static_cast<double>(model.trained) / mesh.shards;
   return {tokens * token_s * (operations.total() + again) +
               update_bytes * updated / device.memory_bytes,
@@ -286,7 +289,7 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       work ? counted_time(config, model, device, mesh, *work, pass.selective.work.value_or(*work))
            : compute_time(config, model, device, mesh);
   const bool overlaps = mesh.shards * config.cluster.workers_per_lane() == 1 && !model.has_hooks &&
-                        job::supports(config, job::Feature::overlap);
+                        !memory.reduces_in_place && job::supports(config, job::Feature::overlap);
   const double hidden_s = overlaps ? overlapped_s(all_reduce_s, model, compute) : 0;
   std::optional<BucketCost> cost;
   // Under ZeRO-1, an eager pass lies between its all-gathers and its reduce-scatters.
@@ -307,7 +310,8 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       .compute_s = compute.all_s,
       .recompute_s = compute.recompute_s,
       .exposed_communication_s =
-          all_reduce_s - hidden_s + (cost ? cost->exposed_s : speed.byte_s * size)};
+          all_reduce_s - hidden_s + (cost ? cost->exposed_s : speed.byte_s * size),
+      .offload_s = 2 * static_cast<double>(memory.offloaded_bytes) / host_copy_rate};
   return with_model_parallelism(with_experts(worker, config, model, device, per_node), config,
                                 passes.model(), device, per_node);
 }
@@ -340,7 +344,10 @@ WorkerPlan plan_placed_worker(job::Config config, PassMemoryCache& passes, const
   if (sizes == given.sizes) return given;
   // The cost model knows nothing of activations or of gaps in an arena.
   const WorkerPlan chosen = plan_with(sizes.applied_to(config));
-  return spare_bytes(chosen) >= 0 ? chosen : given;
+  const bool displaces =
+      chosen.gpu && (chosen.gpu->device.gradients < given.gpu->device.gradients ||
+                     (given.gpu->evaluation_fits() && !chosen.gpu->evaluation_fits()));
+  return spare_bytes(chosen) >= 0 && !displaces ? chosen : given;
 }
 
 // One worker's share of the hardware, with what the job says about it.
@@ -373,7 +380,9 @@ ReplicaLoss plan_loss(const Plan& plan, PassMemoryCache& passes, int machines) {
   const double shard_s = fp32_bytes * static_cast<double>(passes.model(plan.config).trained) /
                          cluster.sharding_degree() / plan.device.network_rate();
   const auto fits = [&](const job::Config& tried) {
-    return !gpu || gpu_memory_of(tried, placement, passes, gpu->capacity).fits();
+    if (!gpu) return true;
+    const GpuMemory memory = gpu_memory_of(tried, placement, passes, gpu->capacity);
+    return memory.fits() && memory.offloaded_bytes <= gpu->offloaded_bytes;
   };
   return {.count = {plan.config.batch.lanes / cluster.shards, cluster.replicas},
           .step_s = step_s,

@@ -37,7 +37,8 @@ struct WorkerPlan {
   std::int64_t activation_bytes = 0;   ///< the part of `sent_bytes` for model parallelism
   double bubble_s = 0;                 ///< a pipeline stage waits for the others
   std::int64_t all_to_all_bytes = 0;   ///< the part of `sent_bytes` that is tokens for experts
-  double step_s() const { return compute_s + exposed_communication_s + bubble_s; }
+  double offload_s = 0;                ///< partial sums are copied to the host and back
+  double step_s() const { return compute_s + exposed_communication_s + bubble_s + offload_s; }
 };
 
 /// A job before it has begun, worked out from its configuration alone.

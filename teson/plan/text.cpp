@@ -13,6 +13,7 @@
 #include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
 #include "teson/job/parallel_rules.h"
+#include "teson/job/recompute.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/plan.h"
 
@@ -35,6 +36,11 @@ std::string strategy_name(const Placement& placement) {
   if (placement.weights) return "ZeRO-3/FSDP";
   if (placement.gradients) return "ZeRO-2";
   return placement.update ? "ZeRO-1" : "DDP";
+}
+
+std::string recompute_text(job::Recompute recompute) {
+  if (!job::is_partial(recompute)) return std::string(job::to_string(recompute));
+  return fmt::format("{}-block", job::recomputed_blocks(recompute));
 }
 
 // Each is unset where it has no effect on a worker's collectives.
@@ -82,12 +88,13 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
     if (on_gpu && name == "program") continue;
     add_bytes(name, [i](const auto& worker) { return holders(worker.memory)[i].second; });
   }
-  add("activation checkpointing", [](const auto& each) { return job::to_string(each.recompute); });
+  add("activation checkpointing", [](const auto& each) { return recompute_text(each.recompute); });
   add_bytes("peak per worker", [](const auto& worker) { return worker.memory.total(); });
   if (on_gpu) {
     add_bytes("peak in recovery", [](const auto& worker) { return worker.gpu->recovery_peak; });
     add("fits", [](const auto& worker) { return worker.gpu->fits() ? "yes" : "no"; });
     add_bytes("host memory", [](const auto& worker) { return worker.gpu->host_peak(); });
+    add_bytes("of that gradient sums", [](const auto& worker) { return worker.gpu->host_sums; });
   } else if (const auto budget = config.train.memory_budget) {
     add("fits train.memory_budget",
         [&](const auto& worker) { return fits_budget(worker, *budget) ? "yes" : "no"; });
@@ -109,6 +116,7 @@ Table table_of(const std::vector<WorkerPlan>& workers, const job::Config& config
   if (config.cluster.pipeline_parallel > 1) add_seconds("pipeline bubble", &WorkerPlan::bubble_s);
   add_seconds("exposed communication", &WorkerPlan::exposed_communication_s);
   add_seconds("recomputation", &WorkerPlan::recompute_s);
+  if (on_gpu) add_seconds("offloading", &WorkerPlan::offload_s);
   add_seconds("step", &WorkerPlan::step_s);
   return table;
 }
@@ -130,6 +138,8 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
                                  {"all_to_all_bytes_per_rank", worker.all_to_all_bytes},
                                  {"bubble_s", worker.bubble_s},
                                  {"step_s", worker.step_s()}};
+  if (job::is_partial(worker.recompute))
+    json["recomputed_blocks"] = job::recomputed_blocks(worker.recompute);
   for (const auto& [name, mb] : {std::pair("bucket_mb", bucket_mb(worker, config)),
                                  std::pair("prefetch_mb", prefetch_mb(worker))})
     json[name] = mb ? nlohmann::ordered_json(*mb) : nlohmann::ordered_json();
@@ -150,7 +160,10 @@ nlohmann::ordered_json json_of(const WorkerPlan& worker, const job::Config& conf
   json["fits"] = gpu->fits();
   json["host_held_by"] = {{"program", gpu->host_program},
                           {"checkpoint", gpu->host_checkpoint},
+                          {"gradient_sums", gpu->host_sums},
                           {"pinned", pinned_bytes_max}};
+  json["offload_s"] = worker.offload_s;
+  json["reduces_in_place"] = gpu->reduces_in_place;
   json["recovery_peak_bytes"] = gpu->recovery_peak;
   json["recovery_replicas"] = gpu->survivors;
   json["evaluation_bytes"] = gpu->evaluation;
@@ -262,7 +275,7 @@ std::string to_text(const Memory& memory) {
 std::string to_text(const GpuMemory& memory) {
   std::string text =
       fmt::format("With {} activation checkpointing a worker needs {} GB",
-                  job::to_string(memory.recompute), gigabytes(memory.device.total()));
+                  recompute_text(memory.recompute), gigabytes(memory.device.total()));
   if (memory.recovery_peak > memory.device.total()) {
     text += fmt::format(" ({} GB with {} replica{} left)", gigabytes(memory.recovery_peak),
                         memory.survivors, memory.survivors == 1 ? "" : "s");

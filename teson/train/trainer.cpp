@@ -36,7 +36,10 @@ Trainer::Trainer(Replica& replica, Membership& membership, TrainerOptions option
     : replica_(replica),
       membership_(membership),
       options_(std::move(options)),
-      gradients_(replica.arrays(), replica.shard().buffer().elements(), replica.waves()),
+      pool_(replica.arrays(), replica.shard().buffer().elements(),
+            [&membership] { membership.add_progress(); }),
+      gradients_(replica.arrays(), replica.shard().buffer().elements(), replica.waves(),
+                 replica.arrays().on_device() ? &pool_ : nullptr),
       ledger_(replica),
       reducer_(replica, membership, reducer_options(replica)),
       voter_(replica, membership, options_),
@@ -113,6 +116,7 @@ Result<std::optional<CommittedStep>> Trainer::commit_in_epoch() {
 Result<void> Trainer::enter_epoch() {
   gradients_.drop_lane();
   if (order_.discard) gradients_.clear();
+  TESON_TRY_VOID(forget_lost_lanes());
   TESON_TRY_VOID(connect_and_level());
   stage_ = Stage::in_epoch;
   if (options_.events.entered) options_.events.entered(epoch().epoch, order_.learner);
@@ -192,7 +196,8 @@ Result<quorum::Outcome> Trainer::run_step() {
   donor_hold_.emplace(has_learner ? nullptr : options_.donor);
   options_.inject(step, job::FaultPhase::reduce);
   TESON_TRY_VOID(profile::in_phase("gradient reduction", [&] {
-    return group().agree(reducer_.reduce(column_, epoch, gradients_));
+    return group().agree(reduces_in_place() ? reducer_.reduce_in_place(column_, epoch, gradients_)
+                                            : reducer_.reduce(column_, epoch, gradients_));
   }));
 
   // Without votes the wish travels in the sum, which is the same on all ranks.
@@ -225,10 +230,10 @@ Result<void> Trainer::compute_waves(const std::vector<std::int32_t>& waves) {
     const bool poison = options_.inject(replica_.state().step + 1, job::FaultPhase::compute);
     float* buffer = gradients_.begin_lane();
     const bool distort = options_.miscomputes(replica_.state().step + 1);
-    const bool overlaps =
-        !poison && !distort && std::ranges::all_of(waves, [&](std::int32_t other) {
-          return other == wave || gradients_.holds(other);
-        });
+    const bool overlaps = !poison && !distort && !reduces_in_place() &&
+                          std::ranges::all_of(waves, [&](std::int32_t other) {
+                            return other == wave || gradients_.holds(other);
+                          });
     TESON_TRY(auto* const listener,
               overlaps ? reducer_.overlap(column_, epoch(), gradients_, wave) : nullptr);
     // Fenced or not, the wave is this group's to finish: it stays in the deal of the next epoch.
@@ -243,10 +248,32 @@ Result<void> Trainer::compute_waves(const std::vector<std::int32_t>& waves) {
     if (poison) replica_.shard().buffer().poison(buffer);
     if (distort) replica_.shard().buffer().distort(buffer);
     gradients_.finish_lane(wave);
+    if (replica_.arrays().on_device() && !pool_.is_placed()) place_sums();
     ledger_.add_wave(wave, computed->lanes);
     membership_.add_progress();
     TESON_TRY_VOID(membership_.check());
   }
+  return {};
+}
+
+void Trainer::place_sums() {
+  pool_.place(replica_.store().place_sums(replica_.config()));
+  if (pool_.placement().pinned == 0 || !speaks_for_job()) return;
+  membership_.announce(
+      "offloads gradient sums to host memory in every step, since its GPU is full. That is slower "
+      "(docs/memory.md)");
+}
+
+bool Trainer::reduces_in_place() const {
+  return replica_.arrays().on_device() && (pool_.placement().reduces_in_place ||
+                                           std::ranges::count(gradients_.offloaded(), true) > 0);
+}
+
+// The ranks of a group compute their waves together, so all repeat what one of them has lost.
+Result<void> Trainer::forget_lost_lanes() {
+  if (!replica_.arrays().on_device()) return {};
+  TESON_TRY(const auto lost, group().all_gather(reducer_.take_lanes_lost() ? 1 : 0));
+  if (std::ranges::count(lost, 1) > 0) gradients_.clear();
   return {};
 }
 
@@ -287,6 +314,7 @@ Result<void> Trainer::end_update(const Result<StepOutcome>& update) {
                                  [this] { membership_.add_progress(); });
   }
   gradients_.clear();
+  reducer_.take_lanes_lost();
   if (options_.events.committed) options_.events.committed(report_of(*update));
   return {};
 }
@@ -348,6 +376,7 @@ void Trainer::checkpoint_if_due(bool is_wanted) {
 // Nobody trains any more, so the evaluator can have the memory of the gradients.
 Result<void> Trainer::write_final_checkpoint() {
   gradients_.free();
+  pool_.free();
   reducer_.free();
   return checkpointer_.write_final(epoch());
 }

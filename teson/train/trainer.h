@@ -15,6 +15,7 @@
 #include "teson/train/step/auditor.h"
 #include "teson/train/step/gradient_reducer.h"
 #include "teson/train/step/step_ledger.h"
+#include "teson/train/step/sum_pool.h"
 #include "teson/train/step/voter.h"
 #include "teson/train/trainer_options.h"
 
@@ -65,6 +66,9 @@ class Trainer {
   Result<void> leave_epoch(const Error& error);
   Result<quorum::Outcome> run_step();
   Result<void> compute_waves(const std::vector<std::int32_t>& waves);
+  void place_sums();
+  bool reduces_in_place() const;
+  Result<void> forget_lost_lanes();
   CommittedStep begin_update(const quorum::Outcome& outcome);
   Result<void> end_update(const Result<StepOutcome>& update);
   job::StepReport report_of(const StepOutcome& update) const;
@@ -93,6 +97,7 @@ class Trainer {
   quorum::StartOrder order_;  ///< of the latest epoch; its lanes move where a member is slow
 
   // The running step, which outlives an epoch.
+  SumPool pool_;  ///< used only on a device
   LaneGradients gradients_;
   StepLedger ledger_;
   GradientReducer reducer_;

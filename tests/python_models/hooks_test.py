@@ -76,6 +76,7 @@ def test_every_way_to_shard_a_tangled_model_has_the_same_bits_in_bf16(case):
         job("Tangled", shards=2, share="gradients"),
         job("Tangled", shards=4) + ['cluster.buckets=["layers.?", "*.down"]'],
         job("Tangled", shards=2) + ['cluster.buckets=["*.experts.?"]', "train.recompute=full"],
+        job("Tangled", shards=2) + ["train.recompute=1"],
     ):
         assert sha_of(train(case, sets + BF16, apart=True)) == expected, sets
 

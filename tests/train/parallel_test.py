@@ -97,6 +97,7 @@ def test_stages_keep_the_hash_with_any_sharding_dtype_and_recomputation(case, tr
     expected = sha_of(train(case, sets + mesh()))
     for more in (
         mesh(pipeline=4) + ["train.recompute=full"],
+        mesh(pipeline=2) + ["train.recompute=1"],
         mesh(shards=2, pipeline=2, share="update" if compute == "fp32" else "gradients"),
     ):
         assert sha_of(train(case, sets + more)) == expected, (train, compute, more)

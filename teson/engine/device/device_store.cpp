@@ -11,8 +11,11 @@
 #include "teson/engine/device/collective_stream.h"
 #include "teson/engine/device/device_arrays.h"
 #include "teson/engine/device/device_buckets.h"
+#include "teson/engine/devices.h"
 #include "teson/engine/flat_parameters.h"
 #include "teson/engine/torch_error.h"
+#include "teson/plan/blocks.h"
+#include "teson/plan/gpu_memory.h"
 #include "teson/train/sharding/pass_experts.h"
 #include "teson/train/state/gradient_buffer.h"
 
@@ -20,11 +23,15 @@ namespace teson::engine {
 namespace {
 
 // With several microbatches a lane's whole gradient has to stay, to keep the order of sums.
-plan::Sharding make_transient(plan::Sharding sharding, job::Share share, int microbatches,
-                              const std::vector<std::int64_t>& frozen_cuts) {
+plan::Sharding make_transient(plan::Sharding sharding, const train::Model& model, job::Share share,
+                              int microbatches, const std::vector<std::int64_t>& frozen_cuts) {
   sharding.transient_weights = share == job::Share::weights;
   sharding.transient_gradients = microbatches == 1;
   if (sharding.transient_weights) sharding.add_frozen(frozen_cuts);
+  if (!sharding.prefetch) {
+    sharding.prefetch =
+        plan::default_gpu_window(model.parameters(), plan::prefetch_window(sharding.cuts, {}));
+  }
   return sharding;
 }
 
@@ -49,6 +56,7 @@ class DeviceStore final : public train::ParameterStore {
     return run({{batch}, nullptr, {}}, train::PassKind::stage_forward).map([](const auto&) {});
   }
   Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) override;
+  plan::SumPlacement place_sums(const job::Config& config) const override;
 
  private:
   using Kind = plan::BucketStep;
@@ -110,7 +118,7 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, c10::Device device, int
       (is_planned_ || (gathers == train::Gathers::on_demand && parts.share != job::Share::update));
   if (asks_for_buckets_) {
     sharding_ = make_transient(
-        sharding_, parts.share, microbatches,
+        sharding_, model_, parts.share, microbatches,
         parts.frozen_shards ? parts.frozen_shards->buckets() : std::vector<std::int64_t>());
   }
   if (stream_ && !sharding_.transient_gradients)
@@ -170,6 +178,14 @@ void DeviceStore::log_memory() {
   const auto [free, total] = allocator.getMemoryInfo(device_.index());
   log_info("device", "peak memory: {} bytes of tensors; {} of the GPU's {} are taken", peak,
            total - free, total);
+}
+
+plan::SumPlacement DeviceStore::place_sums(const job::Config& config) const {
+  c10::DeviceAllocator& allocator = *c10::getDeviceAllocator(device_.type());
+  const std::int64_t peak = allocator.getDeviceStats(device_.index()).allocated_bytes[0].peak;
+  const auto total = static_cast<double>(allocator.getMemoryInfo(device_.index()).second);
+  return plan::place_sums(config, elements(), peak,
+                          config.train.memory_budget.value_or(total / workers_on(device_)));
 }
 
 Result<void> DeviceStore::weights_changed() {
@@ -325,7 +341,7 @@ std::optional<plan::Sharding> sharding_of(const job::Config& config, const train
   if (cluster.sharding_degree() == 1) return std::nullopt;
   return make_transient({.cuts = model.layout().buckets(cluster.buckets, cluster.bucket_mb),
                          .prefetch = plan::parameters_in(cluster.prefetch_mb)},
-                        cluster.share, config.batch.microbatches,
+                        model, cluster.share, config.batch.microbatches,
                         model.frozen_layout().buckets(cluster.buckets, cluster.bucket_mb));
 }
 

@@ -96,8 +96,7 @@ Result<void> check_split(const job::Config& config, const CapturedModel& model) 
                                                  graph::key_value_heads(model.graph)));
   TESON_TRY(const auto layers, split.split_layers(model.graph, 0, 0));
   for (int stage = 0; stage < config.cluster.pipeline_parallel; ++stage) {
-    TESON_TRY_VOID(
-        split.compile_stage(layers, stage, *split.part(stage, 0), passes_left_out(config.train)));
+    TESON_TRY_VOID(split.compile_stage(layers, stage, *split.part(stage, 0), config.train));
   }
   return {};
 }
@@ -131,7 +130,7 @@ Result<CapturedModel> capture_exported(const job::Config& config,
 Result<void> check_exported(const job::Config& config, const std::filesystem::path& folder) {
   TESON_TRY(auto captured, capture_exported(config, folder, /*training=*/true));
   if (config.cluster.workers_per_lane() > 1) TESON_TRY_VOID(check_split(config, captured));
-  TESON_TRY_VOID(graph::run_passes(captured.graph, passes_left_out(config.train)));
+  TESON_TRY_VOID(optimize(captured.graph, config.train));
   for (const std::string& name : graph::dry_run(captured.graph).operators) {
     const bool is_for_cpus =
         name.find("mkldnn") != std::string::npos || name.find("_for_cpu") != std::string::npos;

@@ -31,8 +31,8 @@ Result<graph::StageGraphs> ModelPart::compile(const at::Tensor& input) {
   TESON_TRY(
       const graph::Graph layers,
       split_.split_layers(std::move(captured), mesh_.context().rank(), mesh_.tensor().rank()));
-  TESON_TRY(auto stage, split_.compile_stage(layers, mesh_.pipeline().rank(), *own_,
-                                             passes_left_out(whole_.settings())));
+  TESON_TRY(auto stage,
+            split_.compile_stage(layers, mesh_.pipeline().rank(), *own_, whole_.settings()));
   std::set<std::string> with_gradient;
   for (const graph::Storage& storage : stage.backward.storages)
     if (storage.place == graph::Place::gradient) with_gradient.insert(storage.name);

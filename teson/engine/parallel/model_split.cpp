@@ -7,6 +7,7 @@
 #include <fmt/ranges.h>
 #include <malloc.h>
 
+#include "teson/engine/passes/bound_model.h"
 #include "teson/graph/passes.h"
 #include "teson/job/parallel_rules.h"
 
@@ -133,14 +134,14 @@ Result<graph::Graph> ModelSplit::split_layers(graph::Graph captured, int context
   return captured;
 }
 
-Result<graph::StageGraphs> ModelSplit::compile_stage(
-    const graph::Graph& layers, int stage, const train::Model& own,
-    const std::vector<std::string>& without) const {
+Result<graph::StageGraphs> ModelSplit::compile_stage(const graph::Graph& layers, int stage,
+                                                     const train::Model& own,
+                                                     const job::TrainSection& settings) const {
   const auto in_key = [](const Error& error) { return error.in("cluster.pipeline_parallel"); };
   TESON_TRY(graph::Graph graph,
             graph::cut_stage(layers, stages_, stage, cluster_.pipeline_parallel).map_error(in_key));
   place_parameters(graph, own);
-  TESON_TRY_VOID(graph::run_passes(graph, without));
+  TESON_TRY_VOID(optimize(graph, settings));
   ::malloc_trim(0);
   return graph::split_stage(std::move(graph)).map_error(in_key);
 }

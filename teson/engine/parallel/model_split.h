@@ -30,10 +30,10 @@ class ModelSplit {
 
   /// Applies context and tensor parallelism to a capture of the whole model.
   Result<graph::Graph> split_layers(graph::Graph captured, int context_rank, int tensor_rank) const;
-  /// Cuts a stage out of that, and runs all passes but those in `without`.
+  /// Cuts a stage out of that, and runs the passes that `settings` ask for.
   Result<graph::StageGraphs> compile_stage(const graph::Graph& layers, int stage,
                                            const train::Model& own,
-                                           const std::vector<std::string>& without) const;
+                                           const job::TrainSection& settings) const;
 
  private:
   ModelSplit(const job::Config& config, std::shared_ptr<const train::Model> whole)

@@ -74,9 +74,8 @@ void expect_matching_ranks(const std::vector<std::string>& sets) {
     std::vector<Schedule> stages;
     for (int stage = 0; stage < cluster.pipeline_parallel; ++stage) {
       const auto own = split.part(stage, tensor);
-      stages.push_back(schedule_of(
-          split.compile_stage(layers, stage, *own, passes_left_out(config.train)).value(),
-          sharding_of(config, *own)));
+      stages.push_back(schedule_of(split.compile_stage(layers, stage, *own, config.train).value(),
+                                   sharding_of(config, *own)));
     }
     if (rank == 0) first = stages;
     EXPECT_TRUE(stages == first) << "rank " << rank;

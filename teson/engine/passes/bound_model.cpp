@@ -9,6 +9,7 @@
 
 #include "teson/data/batch.h"
 #include "teson/graph/passes.h"
+#include "teson/job/recompute.h"
 #include "teson/profile/scope.h"
 
 namespace teson::engine {
@@ -63,7 +64,7 @@ Result<graph::Graph> BoundModel::capture(const at::Tensor& input, bool training,
 Result<graph::Graph> BoundModel::compile(const at::Tensor& input, bool training,
                                          graph::Target target) const {
   TESON_TRY(auto captured, capture(input, training, target).map_error(suggest_eager));
-  TESON_TRY_VOID(graph::run_passes(captured, passes_left_out(settings_)).map_error(suggest_eager));
+  TESON_TRY_VOID(optimize(captured, settings_).map_error(suggest_eager));
   // Memory in which operators were tried lies between small things that stay.
   ::malloc_trim(0);
   return captured;
@@ -83,8 +84,14 @@ std::vector<std::string> passes_left_out(const job::TrainSection& settings) {
   if (settings.engine == job::EngineKind::debug) names = graph::own_kernel_passes();
   if (settings.device != job::DeviceKind::cpu && !settings.fuses())
     names.insert(names.end(), {"gradients", "balance_attention", "fuse"});
-  if (settings.recompute != job::Recompute::full) names.emplace_back("recompute_blocks");
+  if (job::recomputed_blocks(settings.recompute) == 0) names.emplace_back("recompute_blocks");
   return names;
+}
+
+Result<void> optimize(graph::Graph& graph, const job::TrainSection& settings) {
+  TESON_TRY_VOID(graph::run_passes(graph, passes_left_out(settings),
+                                   job::recomputed_blocks(settings.recompute)));
+  return {};
 }
 
 Error suggest_eager(const Error& error) {

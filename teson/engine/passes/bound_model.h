@@ -56,6 +56,8 @@ Result<CapturedModel> capture_model(const job::TrainSection& settings, ModelDefi
 
 /// The names of the passes over the graph (graph/passes.h) that these settings leave out.
 std::vector<std::string> passes_left_out(const job::TrainSection& settings);
+/// Runs all other passes.
+Result<void> optimize(graph::Graph& graph, const job::TrainSection& settings);
 /// Adds the remedy for a model that cannot run as a graph.
 Error suggest_eager(const Error& error);
 

@@ -48,6 +48,12 @@ DeviceAllReduce::DeviceAllReduce(const Column& column, Arrays& arrays, AllReduce
   stages_ = {{std::vector<int>(ranks), job_.held, ranks, {root_of(job_.lanes)}}};
   std::iota(stages_[0].ranks.begin(), stages_[0].ranks.end(), 0);
   plan_by_host();
+  // All but one of a rank's parts may be offloaded. Staging them takes no more than the scratch.
+  for (const auto& nodes : job_.held) {
+    if (nodes.size() < 2) continue;
+    const std::size_t most = job_.scratch.size() / (nodes.size() - 1);
+    round_elements_ = std::min(round_elements_, most / slice_alignment * slice_alignment);
+  }
   cuts_.push_back(std::min(job_.late, job_.sum.size()) / slice_alignment * slice_alignment);
   while (cuts_.back() > 0)
     cuts_.push_back(cuts_.back() - std::min(cuts_.back(), round_elements_));
@@ -124,6 +130,7 @@ void DeviceAllReduce::drain() {
 Result<void> DeviceAllReduce::finish() {
   TESON_TRY_VOID(outcome_);
   TESON_TRY_VOID(meet());
+  job_.on_met();
   for (std::size_t round = enqueued_; round + 1 < cuts_.size(); ++round)
     TESON_TRY_VOID(run_round(cuts_[round + 1], cuts_[round], /*waits=*/true));
   for (std::size_t begin = cuts_.front(); begin < job_.sum.size(); begin += round_elements_) {

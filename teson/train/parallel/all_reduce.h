@@ -31,6 +31,8 @@ struct AllReduce {
   /// Which parts are in host memory, if any. Then only finish() may be called.
   std::vector<bool> offloaded{};
   std::vector<std::uint64_t> hosts{};  ///< see Transport::hosts
+  /// Is called in finish() once all ranks have arrived. Only released rounds write `sum` earlier.
+  std::function<void()> on_met = [] {};
 };
 
 /// Adds all ranks' parts along the lane tree, with the bits of Communicator::reduce_parts. It

@@ -9,6 +9,7 @@
 
 #include "teson/base/error.h"
 #include "teson/job/config.h"
+#include "teson/plan/sum_placement.h"
 #include "teson/train/arrays.h"
 #include "teson/train/engine.h"
 #include "teson/train/group.h"
@@ -24,7 +25,7 @@ struct StoreParts {
   Arrays& arrays;  ///< the engine's
   const Shards& shards;
   const Shards* frozen_shards = nullptr;  ///< null: every rank holds all frozen weights
-  /// cluster.prefetch_mb in elements; unset: those of the largest bucket.
+  /// cluster.prefetch_mb in elements; unset: see plan::BucketSizes.
   std::optional<std::int64_t> prefetch{};
 };
 
@@ -69,6 +70,8 @@ class ParameterStore {
   /// the layout. `digests` are zero before.
   virtual Result<float> trial(const data::Batch& batch, std::span<std::uint64_t> digests) = 0;
 
+  /// On a device, after a wave that has run beside no other sum: what the memory has room for.
+  virtual plan::SumPlacement place_sums(const job::Config&) const { return {}; }
   /// The bytes of shared memory that count as this rank's.
   virtual std::size_t own_common_bytes() const { return 0; }
 };

@@ -83,6 +83,7 @@ Result<void> GradientReducer::reduce_in_place(const Column& column,
   const std::vector<bool> offloaded = gradients.offloaded();
   return attempt([&]() -> Result<void> {
     if (own.empty()) {
+      are_lanes_lost_ = true;
       gradients.begin_lane();
       sum_ = gradients.open_lane();
       gradients.finish_lane(0);
@@ -144,6 +145,7 @@ std::unique_ptr<Reduction> GradientReducer::on_device(const Column& column,
                 .on_progress = [this] { membership_.add_progress(); },
                 .on_waiting = [this](bool is_waiting) { set_waiting(is_waiting); },
                 .offloaded = std::move(offloaded)};
+  if (sum_ != buffer_.get()) job.on_met = [this] { are_lanes_lost_ = true; };
   if (column.transport) job.hosts = column.transport->hosts();
   return std::make_unique<DeviceAllReduce>(column, replica_.arrays(), std::move(job),
                                            stream_.get());

@@ -56,10 +56,13 @@ class GradientReducer {
   /// A collective of the column. `gradients` hold this replica's waves, and stay as they are.
   Result<void> reduce(const Column& column, const quorum::EpochRecord& epoch,
                       const LaneGradients& gradients);
-  /// The same on a device, without memory for the sum: it overwrites one of `gradients`. Whatever
-  /// the outcome, their lanes are lost, and they must be cleared before the next attempt.
+  /// The same on a device, without memory for the sum: it overwrites one of `gradients`. Their
+  /// lanes are then lost, and they must be cleared before the next attempt.
   Result<void> reduce_in_place(const Column& column, const quorum::EpochRecord& epoch,
                                LaneGradients& gradients);
+  /// Whether that has happened since the last call. A replica that fails before it arrives at the
+  /// all-reduce costs the others no lane.
+  bool take_lanes_lost() { return std::exchange(are_lanes_lost_, false); }
 
   /// A GradientBuffer, valid from the end of reduce() until the next wave. With one replica it lies
   /// in `gradients`.
@@ -94,6 +97,7 @@ class GradientReducer {
   std::optional<std::int64_t> overlapped_in_;  ///< the epoch, from overlap() until reduce()
   std::optional<std::int64_t> reduced_in_;     ///< the epoch of the last reduce() that succeeded
   std::atomic<bool> is_computing_ = false;
+  bool are_lanes_lost_ = false;
   Instant waiting_since_{};
   Duration waited_{};
 };

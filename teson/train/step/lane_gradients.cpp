@@ -31,7 +31,7 @@ float* LaneGradients::begin_lane() {
   merged_begin_ = merged_end_ = 0;
   if (memory_ != nullptr) {
     make_room();
-    return nullptr;
+    return memory_->is_allocated_by_pass() ? nullptr : open_lane();
   }
   if (spare_.empty()) spare_.push_back(arrays_.allocate(elements_));
   open_ = std::move(spare_.back());
@@ -68,10 +68,11 @@ LaneGradients::Merge LaneGradients::merge_of(int lane) const {
 // Addition commutes, so the sum can always go into the open buffer.
 void LaneGradients::add_siblings(const Merge& merge, std::size_t begin, std::size_t end) {
   if (begin == end) return;
+  // Staging must take far less memory than offloading saves.
+  const auto staged_max = std::clamp<std::size_t>(elements_ / 16, flat_block, 64 * flat_block);
   for (const int sibling : merge.siblings) {
     const Held& held = nodes_.at(sibling);
-    const std::size_t most =
-        held.is_offloaded ? std::min<std::size_t>(end - begin, 64 * flat_block) : end - begin;
+    const std::size_t most = held.is_offloaded ? std::min(end - begin, staged_max) : end - begin;
     const Array staged = held.is_offloaded ? arrays_.allocate(most) : Array();
     for (std::size_t first = begin; first < end; first += most) {
       const std::span terms(held.values.get() + first, std::min(most, end - first));

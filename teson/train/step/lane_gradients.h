@@ -23,7 +23,7 @@ class LaneGradients {
   LaneGradients(Arrays& arrays, std::size_t elements, int lanes, LaneMemory* memory = nullptr);
 
   /// A buffer for the next lane's gradient, with undefined contents. Valid until finish_lane or
-  /// drop_lane. Null with a LaneMemory, from which open_lane() takes it.
+  /// drop_lane. Null if the pass allocates it; open_lane() then takes it from the LaneMemory.
   float* begin_lane();
   float* open_lane();
   /// Elements [begin, end) of that buffer are final for `lane`: merges them with the sums that are

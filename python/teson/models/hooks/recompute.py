@@ -1,4 +1,4 @@
-"""train.recompute = "full" for an eager module: activation checkpointing of each block."""
+"""train.recompute for an eager module: activation checkpointing of its blocks."""
 
 from __future__ import annotations
 
@@ -16,8 +16,13 @@ from teson.models import calling
 from .units import children_of, is_block
 
 
-def recompute_blocks(root: torch.nn.Module, averaged: Iterable[torch.Tensor]) -> None:
-    """Leaves out blocks with an averaged buffer, which a second call would update again."""
+def recompute_blocks(
+    root: torch.nn.Module, averaged: Iterable[torch.Tensor], count: int | None = None
+) -> None:
+    """Checkpoints the first `count` blocks, or all.
+
+    Leaves out blocks with an averaged buffer, which a second call would update again.
+    """
     calling.disable_cache(calling.transformers_models(root))
     changing = {id(buffer) for buffer in averaged}
     blocks: dict[torch.nn.Module, None] = {}
@@ -32,7 +37,7 @@ def recompute_blocks(root: torch.nn.Module, averaged: Iterable[torch.Tensor]) ->
     visit("", root)
     if not blocks:
         print("teson: train.recompute finds no block to checkpoint (docs/hooks.md)", flush=True)
-    for block in blocks:
+    for block in list(blocks)[:count]:
         if not getattr(block, "gradient_checkpointing", False):
             block.forward = _checkpointed(block.forward)
 

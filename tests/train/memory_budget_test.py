@@ -1,0 +1,91 @@
+"""A GPU that is short of memory recomputes blocks and offloads sums, and keeps its bits."""
+
+import pytest
+from baselines import baseline
+from harness import TINY
+from on_device import SETS, mesh, plan, sha_of, train
+
+pytestmark = pytest.mark.slow
+
+JOB = [
+    "model.hidden=256",
+    "model.feed_forward=512",
+    "model.layers=4",
+    "batch.lanes=12",
+    "train.steps=2",
+    "optimizer.warmup_steps=0",
+    "train.compute=fp32",
+    "train.evaluate_batches=0",
+    "cluster.heartbeat_ms=1000",
+    "cluster.prefetch_mb=1",
+]
+
+
+@baseline
+def sha_of_one_worker(case, *sets):
+    return sha_of(train(case, [*JOB, *sets, *mesh(1, 1)]))
+
+
+def within(sets, usable):
+    """Adds the budget that leaves so many bytes: an eighth is the runtime's, a tenth NCCL's."""
+    has_peers = plan(TINY, SETS + sets)["nccl_bytes"] > 0
+    return [*sets, f"train.memory_budget={usable / (1 - 1 / 8 - has_peers / 10)}"]
+
+
+def with_room_for(sums, layout):
+    sets = [*JOB, *layout, "train.recompute=full"]
+    least = plan(TINY, [*SETS, *sets, "train.memory_budget=1"])
+    shard = 4 * least["parameters"] // least["shards"]
+    sets = within(sets, least["recovery_peak_bytes"] + (sums - 0.5) * shard)
+    planned = plan(TINY, SETS + sets)
+    assert planned["held_by"]["gradients"] == sums * shard, planned
+    return sets, planned
+
+
+def assert_peak(run, planned):
+    peak = max(device["peak_bytes"] for device in run.devices)
+    print(peak, planned["device_peak_bytes"], planned["recovery_peak_bytes"])
+    assert 0.97 * planned["device_peak_bytes"] < peak < 1.03 * planned["recovery_peak_bytes"]
+
+
+@pytest.mark.parametrize(("shards", "sums"), [(1, 1), (2, 2), (4, 1)])
+def test_offloaded_sums_keep_the_hash_and_the_plan(case, shards, sums):
+    sets, planned = with_room_for(sums, mesh(1, shards))
+    run = train(case, sets)
+    assert sha_of(run) == sha_of_one_worker(case)
+    assert run.text().count("offloads gradient sums") == 1, run.text()
+    assert_peak(run, planned)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "shards", "sums", "fault"),
+    [(2, 2, 1, "kill:all_reduce:5:1"), (3, 1, 3, "garbage:all_reduce:6:2")],
+)
+def test_a_fault_in_the_in_place_all_reduce_keeps_the_hash(case, replicas, shards, sums, fault):
+    layout = [*mesh(replicas, shards), f"cluster.min_replicas={replicas - 1}"]
+    sets, planned = with_room_for(sums, layout)
+    assert planned["reduces_in_place"]
+    run = train(case, sets, faults=[fault])
+    assert sha_of(run, failures=1) == sha_of_one_worker(case)
+    assert_peak(run, planned)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("phase", ["compute", "reduce", "vote", "apply"])
+def test_a_kill_in_any_phase_keeps_the_hash_with_one_sum(case, phase):
+    layout = [*mesh(3, 2), "cluster.min_replicas=2", "cluster.audit_cost=1"]
+    sets, planned = with_room_for(1, layout)
+    run = train(case, sets, inject=[f"kill:replica=0,step=2,phase={phase}"])
+    assert sha_of(run, failures=1) == sha_of_one_worker(case)
+    assert_peak(run, planned)
+
+
+def test_a_budget_recomputes_only_the_blocks_that_it_must(case):
+    batch = ["batch.lanes=2", "batch.sequences=4", "batch.sequence_length=128"]
+    sets = [*JOB, *batch, *mesh(1, 2)]
+    planned = plan(TINY, [*SETS, *sets, "train.recompute=2"])
+    run = train(case, within(sets, planned["device_peak_bytes"] + 1000))
+    assert "recompute = 2\n" in (run.folder / "config.toml").read_text()
+    assert sha_of(run) == sha_of_one_worker(case, *batch)
+    assert max(device["peak_bytes"] for device in run.devices) < planned["device_peak_bytes"]
+    assert planned["device_peak_bytes"] < plan(TINY, SETS + sets)["device_peak_bytes"]

@@ -30,6 +30,12 @@ def test_an_interrupted_trainer_resumes_after_an_edit_but_not_in_another_folder(
     assert back.summary()["steps"] == 22 - 10
 
 
+def test_a_completed_trainer_that_makes_no_step_says_whose_result_it_has(case):
+    warning = "still that of the completed run"
+    assert warning not in expect(start(case, STAGES), 0).text()
+    expect(start(case, STAGES), 0, SAME, warning)
+
+
 def test_a_requeue_does_not_go_back_to_the_checkpoint_that_the_run_began_from(case):
     expect(start(case, "--max-restarts=0", STAGES, name="first", KILL=1), 1)
     (case.folder / "killed").unlink()

@@ -210,25 +210,10 @@ class Protection:
         if self._saves_in_place or (is_truncated and has_aliases(file)):
             return self._on_unprotected()
 
-        labels = []
         if status.st_mtime_ns < job.past["run_began_ns"]:
-            # A checkpoint also has text files, but such files alone may be mere logs.
-            may_be_text = job.past["earlier_run"] or self._lasting_bytes
-            is_checkpoint = (step or has_exported) and (may_be_text or is_binary(file))
-            if is_checkpoint and self._foreign_label() and self._may_keep_foreign(file):
-                labels.append(self._foreign_label())
+            labels = self._labels_of_foreign(file, status) if step or has_exported else []
         else:
-            if status.st_mtime_ns < job.attempt_began_ns and self._link.verdict != Verdict.RIGHT:
-                is_copied = status.st_size <= SMALL_BYTES_MAX
-                if is_copied or self._is_after_failure() or self._can_keep_unseen(file):
-                    labels.append(job.label)
-                else:
-                    self._on_unprotected()
-            if step and self._link.verdict != Verdict.PENDING:
-                if self._can_keep_unseen(file):
-                    labels.append(self.label(step))
-                elif is_truncated and has_exported:
-                    self._warn_of_overwriting(file)
+            labels = self._labels_of_own(file, status, step, is_truncated and has_exported)
         if not labels:
             return
         self._bytes += status.st_size
@@ -247,15 +232,38 @@ class Protection:
     def _can_keep_unseen(self, file: Path) -> bool:
         return mount_of(file.parent).is_coherent and (self._is_near(file) or self._may_leave_traces)
 
-    def _may_keep_foreign(self, file: Path) -> bool:
-        """Either way, the user hears that another run's checkpoint is being replaced."""
-        self._lasting_bytes += file.stat().st_size
+    def _labels_of_own(
+        self, file: Path, status: os.stat_result, step: int, is_saved_in_place: bool
+    ) -> list[str]:
+        """A file of this run is kept until the resume is checked, and until the save completes."""
+        job = self._link.job
+        labels = []
+        if status.st_mtime_ns < job.attempt_began_ns and self._link.verdict != Verdict.RIGHT:
+            is_copied = status.st_size <= SMALL_BYTES_MAX
+            if is_copied or self._is_after_failure() or self._can_keep_unseen(file):
+                labels.append(job.label)
+            else:
+                self._on_unprotected()
+        if step and self._link.verdict != Verdict.PENDING:
+            if self._can_keep_unseen(file):
+                labels.append(self.label(step))
+            elif is_saved_in_place:
+                self._warn_of_overwriting(file)
+        return labels
+
+    def _labels_of_foreign(self, file: Path, status: os.stat_result) -> list[str]:
+        """Whether or not it is kept, the user hears that another run's checkpoint is being replaced."""
+        # A checkpoint also has text files, but such files alone may be mere logs.
+        may_be_text = self._link.job.past["earlier_run"] or self._lasting_bytes
+        if not (may_be_text or is_binary(file)) or not self._foreign_label():
+            return []
+        self._lasting_bytes += status.st_size
         has_room = self._has_room(file, _ROOM_FOR_RUN * self._lasting_bytes)
         may_keep = has_room and self._can_keep_unseen(file)
         text = "this run replaces files that it neither wrote nor resumed from"
         place = self._folder / self._foreign_label()
         self._link.warn(f"{text}. They are kept in '{place}'" if may_keep else f"{text}, for good")
-        return may_keep
+        return [self._foreign_label()] if may_keep else []
 
     def _warn_of_overwriting(self, file: Path) -> None:
         mount = mount_of(file.parent)

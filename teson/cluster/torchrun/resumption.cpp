@@ -84,6 +84,7 @@ Sequel Resumption::check(const Save* save, bool is_strict) {
   if (history_.notes.is_completed == true && landing.step == 0) {
     announce_same_run(
         ". That run has completed, and the script would start over, so it is stopped");
+    warn_of_earlier_result();
     return {.run_end = {{.kind = job::EndKind::completed, .step = history_.steps.back().step}}};
   }
   if ((landing.is_wrong() || landing.is_unknown) && !uses_torchft(run_.config) &&
@@ -126,6 +127,7 @@ Sequel Resumption::on_end_without_steps() {
   if (history_.steps.empty()) return {};
   if (job_.repetition) announce_same_run("");
   run_.journal.show("the script has ended without a further step, so its state is not checked");
+  warn_of_earlier_result();
   return {};
 }
 
@@ -175,6 +177,13 @@ void Resumption::announce_same_run(const std::string& more) {
   run_.journal.show(
       fmt::format("this command continues its earlier run{}{}. For a new run, give --start-anew",
                   has_changes ? ", although " + job_.repetition->describe_changes() : "", more));
+}
+
+void Resumption::warn_of_earlier_result() {
+  if (!job_.repetition || !job_.repetition->was_completed) return;
+  run_.journal.warning(
+      "the result is still that of the completed run. Streamed data, libraries and files that it "
+      "never opened are not compared; if those have changed, give --start-anew");
 }
 
 }  // namespace teson::cluster::torchrun

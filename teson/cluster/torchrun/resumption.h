@@ -58,6 +58,7 @@ class Resumption {
   void accept(const Landing& landing);
   void begin_new_run(const std::string& reason);
   void announce_same_run(const std::string& more);
+  void warn_of_earlier_result();
 
   const RunContext& run_;
   JobProgress& job_;

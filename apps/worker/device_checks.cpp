@@ -14,6 +14,7 @@
 #include "teson/engine/devices.h"
 #include "teson/engine/gradient_check.h"
 #include "teson/engine/llama_engine.h"
+#include "teson/job/train_version.h"
 #include "teson/train/parallel/shard_collectives.h"
 
 namespace teson::apps {
@@ -36,6 +37,8 @@ job::Config check_config() {
 Result<void> check_case(job::Compute compute, bool packed) {
   job::Config config = check_config();
   config.data.document_masking = packed;
+  config.train.version = job::newest_train_version;
+  config.batch.microbatches = packed ? 2 : 1;  // Gradients are added in fp32, or written in bf16.
   if (packed) config.model.sliding_window = 48;
   job::Config on_cpu = config;
   on_cpu.train.device = job::DeviceKind::cpu;

@@ -1,7 +1,6 @@
 #include "apps/worker/dry_run.h"
 
 #include <algorithm>
-#include <array>
 #include <filesystem>
 #include <map>
 #include <set>
@@ -17,6 +16,7 @@
 #include "teson/engine/parallel/model_split.h"
 #include "teson/graph/collectives.h"
 #include "teson/graph/dry_run.h"
+#include "teson/graph/gpu/save_in_shard.h"
 #include "teson/graph/passes.h"
 #include "teson/model/flash_attention.h"
 #include "teson/plan/blocks.h"
@@ -35,19 +35,24 @@ struct StageNeeds {
   std::int64_t running_bytes = 0;
   std::int64_t saved_bytes = 0;  // of a pipeline's microbatches in flight
   plan::PassWork work;
+  std::int64_t in_shard = 0;
 };
 
 // The two halves of a stage share an arena if the backward one's is large enough.
 StageNeeds needs_of(graph::StageGraphs& rank, int in_flight,
                     const std::optional<graph::Sharding>& sharding) {
+  std::int64_t in_shard = 0;
   const auto run = [&](graph::Graph& graph) {
     if (!sharding) return graph::dry_run(graph);
     // A stage has the whole model's values, which are slow to copy. The slots that are added to
     // them here take no memory once their nodes are gone.
     std::vector<graph::Node> nodes = graph.nodes;
     graph::insert_collectives(graph, *sharding);
+    std::vector<graph::Storage> storages = graph.storages;
+    in_shard = graph::gpu::save_in_shard(graph, *sharding);
     graph::DryRun found = graph::dry_run(graph);
     graph.nodes = std::move(nodes);
+    graph.storages = std::move(storages);
     return found;
   };
   graph::DryRun backward = run(rank.backward);
@@ -56,7 +61,7 @@ StageNeeds needs_of(graph::StageGraphs& rank, int in_flight,
               (forward.arena_bytes > backward.arena_bytes ? forward.arena_bytes : 0) +
               std::max(forward.allocated_bytes, backward.allocated_bytes) + forward.constant_bytes +
               backward.constant_bytes,
-          in_flight * rank.transfers.saved_bytes, backward.work += forward.work};
+          in_flight * rank.transfers.saved_bytes, backward.work += forward.work, in_shard};
 }
 
 // Only a GPU's evaluator is planned. A Python model may have nothing to evaluate.
@@ -71,11 +76,6 @@ Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::stri
   return graph::dry_run(forward.graph).bytes();
 }
 
-// The graph is the same for any number of shards above one.
-constexpr std::array shardings = {std::tuple("local", job::Share::update, 1),
-                                  std::tuple("resident", job::Share::update, 2),
-                                  std::tuple("sharded", job::Share::weights, 2)};
-
 struct StageRun {
   std::map<std::string, StageNeeds> by_sharding;
   std::vector<std::string> blocks;
@@ -88,8 +88,11 @@ StageRun run_stage(job::Config config, int stage, graph::StageGraphs& graphs,
       std::min(config.cluster.pipeline_parallel - stage, config.batch.microbatches);
   const graph::Graph& forward = graphs.forward ? *graphs.forward : graphs.backward;
   StageRun run{{}, graph::blocks_with_weights(forward), graph::saved_bytes_by_block(forward)};
+  const int several = std::max(2, config.cluster.sharding_degree());
   config.cluster.context_parallel = 1;
-  for (const auto& [name, share, shards] : shardings) {
+  for (const auto& [name, share, shards] : {std::tuple("local", job::Share::update, 1),
+                                            std::tuple("resident", job::Share::update, several),
+                                            std::tuple("sharded", job::Share::weights, several)}) {
     config.cluster.share = share;
     config.cluster.shards = shards;
     run.by_sharding[name] = needs_of(graphs, in_flight, engine::sharding_of(config, model));
@@ -125,6 +128,7 @@ void note_stage(const StageRuns& stage, double share, nlohmann::json& found) {
                  share > 0 ? to.running_bytes : 0);
     found[name] = std::max(found.value(name, std::int64_t{0}),
                            running + plan::interpolate(from.saved_bytes, to.saved_bytes, share));
+    found["in_shard"] = plan::interpolate(from.in_shard, to.in_shard, share);
     const auto work = [&, least = from.work](auto count) {
       return plan::interpolate(least.*count, to.work.*count, share);
     };
@@ -132,6 +136,7 @@ void note_stage(const StageRuns& stage, double share, nlohmann::json& found) {
     found.update({{"launches", work(&plan::PassWork::launches)},
                   {"matmul_flops", work(&plan::PassWork::matmul_flops)},
                   {"attention_flops", work(&plan::PassWork::attention_flops)},
+                  {"bf16_gradients", from.work.bf16_gradients},
                   {"pointwise_bytes", work(&plan::PassWork::pointwise_bytes)}});
   }
 }
@@ -189,6 +194,7 @@ Result<nlohmann::json> training_needs(job::Config config, const std::string& fol
         graphs.backward = model.graph;
         TESON_TRY_VOID(engine::optimize(graphs.backward, config.train));
       }
+      engine::write_gradients(graphs.backward, config.train, config.batch.microbatches);
       return run_stage(config, stage, graphs, *own);
     };
     StageRuns& both = runs.emplace_back();
@@ -211,6 +217,7 @@ Result<void> print_dry_run(const std::string& config_text, const std::string& fo
 Result<void> print_operators() {
   const auto of_attention = model::flash_attention_operators();
   std::set<std::string> operators(of_attention.begin(), of_attention.end());
+  operators.insert("aten::_foreach_copy_");  // of the reduce-scatter in bf16
   for (const char* compute : {"fp32", "bf16"}) {
     // The two models have all options between them, and one has a chunked loss.
     for (const bool packed : {false, true}) {

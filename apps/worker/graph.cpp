@@ -15,6 +15,7 @@
 #include "teson/engine/parallel/model_split.h"
 #include "teson/graph/collectives.h"
 #include "teson/graph/dry_run.h"
+#include "teson/graph/gpu/save_in_shard.h"
 #include "teson/graph/passes.h"
 #include "teson/job/config.h"
 #include "teson/job/recompute.h"
@@ -61,7 +62,11 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
                report.nodes);
   }
   const auto sharding = engine::sharding_of(config, *captured.model);
-  if (on_gpu && sharding) graph::insert_collectives(graph, *sharding);
+  engine::write_gradients(graph, config.train, config.batch.microbatches);
+  if (on_gpu && sharding) {
+    graph::insert_collectives(graph, *sharding);
+    graph::gpu::save_in_shard(graph, *sharding);
+  }
   fmt::print("Planned memory: {:.1f} MB.\n\n{}",
              1e-6 * static_cast<double>(graph::dry_run(graph).arena_bytes),
              graph::to_string(graph, module));

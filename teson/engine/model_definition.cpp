@@ -37,9 +37,10 @@ Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
   // The module's own weights were freed one by one, in pieces too small for anything to come.
   ::malloc_trim(0);
   auto model = bound->parameters().model();
-  const auto make_pass = config.train.engine == job::EngineKind::eager ? eager_pass : graph_pass;
-  return std::make_unique<train::Engine>(std::move(model), make_pass(std::move(bound), device),
-                                         std::move(backend));
+  auto pass = config.train.engine == job::EngineKind::eager
+                  ? eager_pass(std::move(bound), device)
+                  : graph_pass(std::move(bound), device, config.batch.microbatches);
+  return std::make_unique<train::Engine>(std::move(model), std::move(pass), std::move(backend));
 }
 
 }  // namespace teson::engine

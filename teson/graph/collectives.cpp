@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "teson/graph/buckets.h"
+#include "teson/graph/gpu/write_gradients.h"
 #include "teson/graph/memory_plan.h"
 #include "teson/plan/bucket_schedule.h"
 
@@ -39,6 +40,8 @@ class CollectiveSchedule {
   }
 
   void run() {
+    if (sharding_.transient_gradients)
+      gradient_types_ = gpu::narrow_gradients(graph_, sharding_.cuts);
     std::vector<Node> nodes = std::exchange(graph_.nodes, {});
     for (std::size_t place = 0; place < nodes.size(); ++place) {
       module_ = nodes[place].module;
@@ -83,9 +86,11 @@ class CollectiveSchedule {
   }
 
   // A parameter is aligned as it would be in the whole array, since cuBLAS chooses kernels by
-  // alignment.
+  // alignment. No whole array has gradients in bf16.
   Slot make_slot(std::size_t bucket, bool is_gradient) {
-    const at::ScalarType dtype = is_gradient ? at::kFloat : weight_type_.value();
+    const at::ScalarType dtype = is_gradient ? gradient_types_[bucket] : weight_type_.value();
+    if (is_gradient && dtype == at::kBFloat16)
+      return graph_.add_value({sharding_.elements(bucket)}, dtype);
     const auto width = static_cast<std::int64_t>(c10::elementSize(dtype));
     const std::int64_t padding = sharding_.cuts[bucket] % (gpu_alignment / width);
     const ValueId value = graph_.add_value({padding + sharding_.elements(bucket)}, dtype);
@@ -114,6 +119,7 @@ class CollectiveSchedule {
   plan::BucketSchedule<Slot> schedule_;  // cannot fail, since add() cannot
   std::vector<bool> is_open_;            // by bucket: its gradient
   std::optional<at::ScalarType> weight_type_;
+  std::vector<at::ScalarType> gradient_types_;  // by bucket, if they are transient
   bool has_gradients_ = false;
 
   std::deque<BucketEvent> events_;

@@ -40,12 +40,11 @@ std::map<std::string, std::int64_t> saved_bytes_by_block(const Graph& graph) {
   std::map<std::string, std::int64_t> saved;
   const std::vector<Lifetime> lives = lifetimes(graph);
   for (std::size_t i = 0; i < lives.size(); ++i) {
-    const auto [first, last] = lives[i];
-    if (last < first || index(last) == graph.nodes.size()) continue;
+    if (lives[i].last < lives[i].first) continue;
     const Storage& storage = graph.storages[i];
-    const Node& maker = graph.nodes[index(first)];
-    const bool spans_phases = maker.phase != graph.nodes[index(last)].phase;
-    if (storage.place == Place::saved || (storage.place == Place::plan && spans_phases))
+    const Node& maker = graph.nodes[index(lives[i].first)];
+    if (storage.place == Place::saved ||
+        (storage.place == Place::plan && spans_phases(graph, lives[i])))
       saved[std::string(block_of(maker.module))] += storage.bytes;
   }
   return saved;

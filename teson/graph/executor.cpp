@@ -71,6 +71,12 @@ at::Tensor host_bytes(const c10::Storage& storage) {
   return tensor_over(storage, c10::DispatchKey::CPU, all);
 }
 
+// Where a storage begins in its flat array. That of gradients is fp32, whatever the slot's type.
+std::int64_t first_element(const Storage& storage, const at::Tensor& slot) {
+  return storage.position /
+         (storage.place == Place::gradient ? std::int64_t{sizeof(float)} : slot.element_size());
+}
+
 Result<std::optional<gpu::RegionKernels>> load_kernels(const Graph& graph, c10::Device device) {
   if (device.is_cpu()) return std::nullopt;
   const auto adds_product = [op = gpu::add_product_operator()](const Node& node) {
@@ -229,7 +235,7 @@ class Executor::Impl {
         kind == wait_all_gather || kind == reshard ? Place::parameter : Place::gradient;
     std::vector<std::size_t> found;
     for (const std::size_t i : flat_) {
-      const std::int64_t element = graph_.storages[i].position / tensor(slot).element_size();
+      const std::int64_t element = first_element(graph_.storages[i], tensor(slot));
       if (graph_.storages[i].place == place && element >= begin && element < end)
         found.push_back(i);
     }
@@ -244,7 +250,8 @@ class Executor::Impl {
     if (collective.kind == zero_gradient) slot.zero_();
     const bool opens = collective.kind == wait_all_gather || collective.kind == zero_gradient;
     for (const std::size_t i : storages) {
-      const auto offset = graph_.storages[i].position - collective.begin * slot.element_size();
+      const auto offset =
+          (first_element(graph_.storages[i], slot) - collective.begin) * slot.element_size();
       point(i, opens ? static_cast<std::byte*>(slot.mutable_data_ptr()) + offset : nullptr);
     }
   }

@@ -31,7 +31,7 @@ enum class Place : std::uint8_t {
   parameter,  ///< a view of the weights
   gradient,   ///< of a parameter: a view of the lane's buffer, to which nodes add
   constant,   ///< a tensor that the capture met, such as rotary tables
-  saved,      ///< a microbatch's own, in a pipeline stage: it outlives the run
+  saved,      ///< lent for a run: a microbatch's own in a pipeline stage, or see gpu::save_in_shard
 };
 
 /// Memory that one or several values are views of.

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "teson/base/check.h"
+#include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
 
 namespace teson::graph {
@@ -123,6 +124,11 @@ std::vector<Lifetime> lifetimes(const Graph& graph) {
   for (const Output& output : graph.outputs)
     lives[storage(output.value)].last = static_cast<std::int32_t>(graph.nodes.size());
   return lives;
+}
+
+bool spans_phases(const Graph& graph, Lifetime life) {
+  return life.first < life.last && index(life.last) < graph.nodes.size() &&
+         graph.nodes[index(life.first)].phase != graph.nodes[index(life.last)].phase;
 }
 
 MemoryPlan plan_memory(const Graph& graph, std::span<const Lifetime> lifetimes,

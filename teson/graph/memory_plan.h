@@ -16,6 +16,8 @@ struct Lifetime {
 };
 
 std::vector<Lifetime> lifetimes(const Graph& graph);
+/// Whether the forward pass writes a storage for the backward pass.
+bool spans_phases(const Graph& graph, Lifetime life);
 
 /// The alignment of storages for Target::gpu in bytes, as of cudaMalloc.
 inline constexpr std::int64_t gpu_alignment = 256;

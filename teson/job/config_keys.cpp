@@ -7,6 +7,7 @@
 #include "teson/base/enum_name.h"
 #include "teson/job/presets.h"
 #include "teson/job/recompute.h"
+#include "teson/job/train_version.h"
 
 namespace teson::job {
 namespace {
@@ -380,10 +381,10 @@ std::vector<ConfigKey> train_keys() {
           "module hooks. auto: the compiler where it can serve; pinned per run. Unset differs from "
           "hooks: see \"Without a route\" in docs/own_model.md.",
           "\"auto\", but unset for a model.module in a TOML file"),
-      KEY(train.version, free, whole(1, 3),
+      KEY(train.version, free, whole(1, newest_train_version),
           "Version of the training rules, pinned per run so that it keeps its bits: "
           "docs/compatibility.md.",
-          "that of the run, or else 3"),
+          "that of the run, or else 4"),
       KEY(train.evaluate_batches, free, whole(0, 1 << 20),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       KEY(train.nan_limit, plan, whole(1, 1 << 20),

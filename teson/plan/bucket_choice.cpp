@@ -93,6 +93,19 @@ std::int64_t looked_up(const job::Config& config, const Model& model, int shards
   return model.has_hooks || 2 * rows > model.vocabulary ? 0 : rows * model.dimension;
 }
 
+// The mean bytes of a gradient, if only the buckets that have a vector stay fp32.
+double mixed_gradient_bytes(const Model& model, const std::vector<std::int64_t>& cuts) {
+  std::int64_t wide = 0, end = 0;
+  for (const job::Parameter& each : model.parameters) {
+    if (each.is_frozen() || each.shape.size() > 1 || each.offset < end) continue;
+    const auto after = std::ranges::upper_bound(cuts, each.offset);
+    if (after == cuts.end()) break;
+    end = *after;
+    wide += end - after[-1];
+  }
+  return 2 + 2 * static_cast<double>(wide) / std::max(1.0, static_cast<double>(model.trained));
+}
+
 }  // namespace
 
 BucketModel::BucketModel(const job::Config& config, const Model& model, const Placement& placement,
@@ -101,6 +114,8 @@ BucketModel::BucketModel(const job::Config& config, const Model& model, const Pl
       cluster_(config.cluster),
       shards_weights_(placement.weights),
       on_device_(speed.on_device),
+      writes_bf16_(on_device_ && !model.has_hooks && config.train.version >= 4 &&
+                   config.train.compute == job::Compute::bf16),
       waves_(Mesh(config, placement).waves),
       microbatches_(config.batch.microbatches),
       stages_(stages_of(config, model, speed.flop_s)) {
@@ -142,14 +157,15 @@ BucketCost BucketModel::replay(const std::vector<std::int64_t>& cuts,
   std::int64_t window = prefetch_window(cuts, parameters_in(prefetch_mb));
   if (on_device_ && !prefetch_mb) window = default_gpu_window(model_.parameters, window);
   BucketCost cost{.window_mb = static_cast<double>(window) / parameters_per_mb};
+  double gradient_bytes = writes_bf16_ ? mixed_gradient_bytes(model_, cuts) : master_bytes;
+  if (microbatches_ > 1) gradient_bytes = 0;  // The whole gradient stays in any case.
   const auto add = [&](int passes, Gathers gathers, bool scatters) {
     if (passes == 0) return;
     const PassTimeline pass = simulate_pass(
         stages_, {cuts, model_.trained, window, gathers, scatters, on_device_}, costs);
     cost.exposed_s += passes * pass.exposed_s;
-    // With several microbatches the whole gradient stays in any case.
-    const std::int64_t bytes = std::llround(gathered_bytes_ * static_cast<double>(pass.weights)) +
-                               (microbatches_ == 1 ? master_bytes * pass.gradients : 0);
+    const std::int64_t bytes = std::llround(gathered_bytes_ * static_cast<double>(pass.weights) +
+                                            gradient_bytes * static_cast<double>(pass.gradients));
     cost.transient_bytes = std::max(cost.transient_bytes, bytes);
   };
   if (shards_weights_) {

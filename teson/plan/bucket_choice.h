@@ -71,6 +71,7 @@ class BucketModel {
   const Model& model_;
   job::ClusterSection cluster_;
   bool shards_weights_, on_device_;
+  bool writes_bf16_;  ///< see graph::gpu::write_gradients
   int waves_, microbatches_;
   std::vector<Stage> stages_;
   CollectiveCosts costs_;

@@ -110,12 +110,13 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
   const Model& model = passes.model(config);
   const bool is_measured = pass.source.kind == PassSource::Kind::dry_run;
   const PartialSums sums(config, mesh, model.trained);
+  const std::int64_t shard = master_bytes * model.trained / mesh.shards;
   const GpuMemory state{.device = gpu_state(config, model, placement),
                         .survivors = planned_survivors(config, mesh),
                         .evaluation = config.train.evaluate_batches > 0 ? pass.evaluation : 0,
                         .nccl = nccl_bytes(config.cluster, mesh),
                         .host_program = program_resident_bytes(model),
-                        .host_checkpoint = 3 * (master_bytes * model.trained / mesh.shards),
+                        .host_checkpoint = 3 * shard,
                         .capacity = capacity};
   const auto with = [&](job::Recompute recompute) {
     const auto& bytes = pass.with(recompute);
@@ -124,6 +125,8 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
     memory.device.activations = mesh.shards == 1    ? bytes.local
                                 : placement.weights ? bytes.sharded
                                                     : bytes.resident;
+    // The search for a layout uses one dry run for all numbers of shards.
+    memory.device.activations += std::max<std::int64_t>(0, bytes.in_shard - shard);
     memory.recovery_peak = memory.device.total() + sums.taken_over_bytes();
     if (is_measured) sums.offload_if_full(memory);
     return memory;

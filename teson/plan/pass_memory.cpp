@@ -66,13 +66,17 @@ Result<PassMemory> parse_dry_run(const std::string& output) {
   JsonFields fields(json);
   const auto read = [&](const char* name) -> PassMemory::BySharding {
     JsonFields inner(fields.object(name), fields, std::string(name) + ".");
+    const auto or_zero = [&](const char* key) {
+      return inner.is_set(key) ? inner.whole<std::int64_t>(key) : 0;
+    };
     std::optional<PassWork> work;
     if (inner.is_set("launches")) {
       work = {inner.whole<std::int64_t>("launches"), inner.real("matmul_flops"),
-              inner.real("attention_flops"), inner.whole<std::int64_t>("pointwise_bytes")};
+              inner.real("attention_flops"), inner.whole<std::int64_t>("pointwise_bytes"),
+              or_zero("bf16_gradients")};
     }
     return {inner.whole<std::int64_t>("local"), inner.whole<std::int64_t>("resident"),
-            inner.whole<std::int64_t>("sharded"), work};
+            inner.whole<std::int64_t>("sharded"), work, or_zero("in_shard")};
   };
   PassMemory pass{.selective = read("selective"),
                   .full = read("full"),

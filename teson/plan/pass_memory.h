@@ -34,6 +34,7 @@ struct PassMemory {
     std::int64_t resident = 0;       ///< with several shards and unsharded weights
     std::int64_t sharded = 0;        ///< with sharded weights
     std::optional<PassWork> work{};  ///< from a dry run; of the stage with most FLOPs
+    std::int64_t in_shard = 0;  ///< further bytes, which the dry run kept in its gradient shard
   };
   BySharding selective, full;
   std::vector<BySharding> partial{};  ///< with 1, 2, … recomputed blocks, but not all

@@ -12,6 +12,7 @@ struct PassWork {
   std::int64_t launches = 0;  ///< calls of operators and fused kernels
   double matmul_flops = 0, attention_flops = 0;
   std::int64_t pointwise_bytes = 0;  ///< that all other calls read and write
+  std::int64_t bf16_gradients = 0;   ///< the elements that are reduce-scattered in bf16
 
   double flops() const { return matmul_flops + attention_flops; }
   PassWork& operator+=(const PassWork& other) {
@@ -19,6 +20,7 @@ struct PassWork {
     matmul_flops += other.matmul_flops;
     attention_flops += other.attention_flops;
     pointwise_bytes += other.pointwise_bytes;
+    bf16_gradients += other.bf16_gradients;
     return *this;
   }
 };

@@ -56,15 +56,18 @@ ComputeTime compute_time(const job::Config& config, const Model& model, const De
               (operations.backward + again)};
 }
 
-// From the counts of a dry run. Each wave's gradient is also received and added.
+// From the counts of a dry run. Each wave's gradient is also received and added. In bf16 it is
+// received, widened and added, which takes four more bytes.
 ComputeTime counted_time(const job::Config& config, const Model& model, const Device& device,
                          const Mesh& mesh, const PassWork& work, const PassWork& selective) {
   const double pass_s = seconds_of(work, device, peak_flops(config, device));
   const double again_s = pass_s - seconds_of(selective, device, peak_flops(config, device));
   const double passes = static_cast<double>(mesh.waves) * config.batch.microbatches;
   const double update = config.train.fuses() ? fused_update_bytes : unfused_update_bytes;
-  const double sums = mesh.shards > 1 ? 2 * fp32_bytes * mesh.waves : 0;
-  const double bytes = (update / mesh.shards + sums) * static_cast<double>(model.trained);
+  const double sums =
+      fp32_bytes * mesh.waves * static_cast<double>(2 * model.trained + work.bf16_gradients);
+  const double bytes =
+      update / mesh.shards * static_cast<double>(model.trained) + (mesh.shards > 1 ? sums : 0);
   return {passes * pass_s + bytes / device.memory_rate(), passes * again_s,
           (2 * pass_s + again_s) / 3};
 }
@@ -296,6 +299,10 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
   if (mesh.shards > 1 &&
       (model.has_hooks ? placement.gradients : config.train.engine != job::EngineKind::eager))
     cost = BucketModel(config, model, placement, speed).cost(BucketSizes::of(config));
+  // Only the first stage of a reduce-scatter carries bf16.
+  const double spared = work ? 2 * mesh.waves * static_cast<double>(work->bf16_gradients) : 0;
+  const double within = inside * (size - spared),
+               between = outside * (inside > 0 ? size : size - spared);
   const WorkerPlan worker{
       .placement = placement,
       .recompute = memory.recompute,
@@ -305,8 +312,8 @@ WorkerPlan plan_gpu_worker(job::Config config, PassMemoryCache& passes, const De
       .buckets = mesh.shards == 1 ? 1 : bucket_count(model.buckets, model, placement),
       .sizes = BucketSizes::of(config),
       .bucket_cost = cost,
-      .sent_bytes = static_cast<std::int64_t>((inside + outside) * size + all_reduce),
-      .intra_node_bytes = static_cast<std::int64_t>(inside * size + (one_node ? all_reduce : 0)),
+      .sent_bytes = static_cast<std::int64_t>(within + between + all_reduce),
+      .intra_node_bytes = static_cast<std::int64_t>(within + (one_node ? all_reduce : 0)),
       .compute_s = compute.all_s,
       .recompute_s = compute.recompute_s,
       .exposed_communication_s =

@@ -22,6 +22,9 @@ struct Sharding {
   std::optional<std::int64_t> prefetch{};
   /// So many buckets at the end have no gradient.
   std::size_t frozen_buckets = 0;
+  /// In every rank's shard of the gradient, bucket i begins at shard_cuts[i] or later. Empty if a
+  /// pass gets no such shard.
+  std::vector<std::int64_t> shard_cuts{};
 
   std::size_t buckets() const { return cuts.size() - 1; }
   std::int64_t elements(std::size_t bucket) const { return cuts[bucket + 1] - cuts[bucket]; }

@@ -54,8 +54,9 @@ class PassBuckets {
   /// Returns zeros for a transient gradient, which is scattered next.
   virtual Result<float*> open_gradient(std::size_t /*bucket*/) { return nullptr; }
   /// Takes the place of all other calls for Gathers::as_planned. `slot` is the bucket's memory if
-  /// it is transient, else null.
-  virtual Result<void> issue(plan::BucketStep /*step*/, std::size_t /*bucket*/, void* /*slot*/) {
+  /// it is transient, else null. `is_bf16`: its type.
+  virtual Result<void> issue(plan::BucketStep /*step*/, std::size_t /*bucket*/, void* /*slot*/,
+                             bool /*is_bf16*/) {
     return fail(ErrorKind::invalid, "host memory has no planned collectives");
   }
 };
@@ -82,6 +83,7 @@ struct PassCall {
   Transport* transport = nullptr;  ///< of `buckets` on a device; its failure ends a wait for that
   bool is_trial = false;           ///< the pass may compile, and block the host
   const PassExperts* experts = nullptr;  ///< null without expert parallelism
+  std::span<float> shard{};  ///< on a device: what the reduce-scatters of `buckets` overwrite
 };
 
 struct PassResult {

@@ -1,9 +1,11 @@
 """A GPU that is short of memory recomputes blocks and offloads sums, and keeps its bits."""
 
+import re
+
 import pytest
 from baselines import baseline
 from harness import TINY
-from on_device import SETS, mesh, plan, sha_of, train
+from on_device import SETS, mesh, plan, sha_of, teson, train
 
 pytestmark = pytest.mark.slow
 
@@ -89,3 +91,45 @@ def test_a_budget_recomputes_only_the_blocks_that_it_must(case):
     assert sha_of(run) == sha_of_one_worker(case, *batch)
     assert max(device["peak_bytes"] for device in run.devices) < planned["device_peak_bytes"]
     assert planned["device_peak_bytes"] < plan(TINY, SETS + sets)["device_peak_bytes"]
+
+
+# Attention, the MLP and the two tables each get a bucket, whose gradient is bf16.
+BF16 = ["train.compute=bf16", "model.tied_head=false", "cluster.buckets=[]", "batch.lanes=4"]
+SMALL_BUCKETS = "cluster.bucket_mb=0.1"
+
+
+def test_gradients_in_bf16_keep_the_hash_and_the_plan(case):
+    sets, planned = with_room_for(1, [*BF16, SMALL_BUCKETS, *mesh(2, 2)])
+    in_fp32 = plan(TINY, [*SETS, *sets, "train.version=3"])
+    spared = in_fp32["sent_bytes_per_rank"] - planned["sent_bytes_per_rank"]
+    assert spared == planned["parameters"] - 9 * 256  # Half of two bytes, except for the norms.
+    run = train(case, sets, faults=["kill:all_reduce:5:1"])
+    assert sha_of(run, failures=1) == sha_of_one_worker(case, *BF16)
+    assert_peak(run, planned)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("fused", ["true", "false"])
+def test_gradients_in_bf16_have_one_hash_in_any_buckets(case, fused):
+    sets = [*BF16, f"train.fused_kernels={fused}"]
+    for layout in (
+        [*mesh(1, 4), SMALL_BUCKETS, "train.recompute=3"],
+        [*mesh(1, 2), "cluster.bucket_mb=3"],
+        [*mesh(1, 2, "update"), SMALL_BUCKETS, "cluster.pipeline_parallel=2"],
+    ):
+        assert sha_of(train(case, JOB + sets + layout)) == sha_of_one_worker(case, *sets), layout
+
+
+@pytest.mark.soak
+def test_the_heads_gradient_in_one_product_is_that_of_its_chunks(case):
+    """With SGD, the change of the loss follows the whole gradient."""
+    sets = [*JOB, *BF16, "batch.lanes=2", "batch.sequences=33", "batch.sequence_length=64"]
+    sets += ["model.hidden=1056", "model.vocabulary=2048", "model.layers=1", "model.head_size=16"]
+    sets += ["model.feed_forward=16", "optimizer.method=sgd", "optimizer.learning_rate=0.1"]
+    assert re.search(r"teson::mm_.*lm_head", teson("graph", TINY, "--module", "", sets=SETS + sets))
+    chunks = train(case, [*sets, *mesh(1, 1), "train.version=3"])
+    alone, sharded = (train(case, sets + mesh(1, shards)) for shards in (1, 2))
+    assert sha_of(alone) == sha_of(sharded) != sha_of(chunks)
+    for ours, theirs in zip(alone.lines("metrics.jsonl"), chunks.lines("metrics.jsonl")):
+        for key in ("loss", "grad_norm"):
+            assert ours[key] == pytest.approx(theirs[key], rel=1e-3)

@@ -11,6 +11,7 @@
 #include "teson/cluster/resume.h"
 #include "teson/console/output.h"
 #include "teson/job/model_kind.h"
+#include "teson/job/train_version.h"
 #include "teson/weights/base_model.h"
 #include "teson/weights/base_weights.h"
 #include "teson/weights/hugging_face.h"
@@ -21,8 +22,6 @@
 namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
-
-constexpr int newest_train_version = 3;
 
 bool has_weights(const fs::path& model) {
   return file_exists(model / weights::tensors_file) || file_exists(model / weights::index_file);
@@ -80,7 +79,7 @@ Result<void> follow_record(Draft& draft) {
       before->data.corpus != config.data.corpus ||
       (before->data.tokenizer != config.data.tokenizer && !config.data.prepared.empty() &&
        before->data.prepared != fs::absolute(config.data.prepared))) {
-    if (!config.train.version) config.train.version = newest_train_version;
+    if (!config.train.version) config.train.version = job::newest_train_version;
     return {};
   }
   draft.record = &*before;

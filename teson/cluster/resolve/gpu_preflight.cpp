@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include "teson/cluster/resolve/internal/steps.h"
+#include "teson/job/recompute.h"
 #include "teson/plan/plan.h"
 
 namespace teson::cluster {
@@ -45,10 +46,20 @@ Result<std::string> fit_gpu_memory(job::Config& config, const DescribedModel& de
             limit, plan::to_text(memory), plan::to_text(memory.device), notes,
             plan::to_text(layout)));
   }
-  if (!config.train.recompute && memory.recompute == job::Recompute::full) {
+  if (!config.train.recompute && memory.recompute != job::Recompute::selective) {
+    const std::string chosen = job::is_partial(memory.recompute)
+                                   ? std::to_string(job::recomputed_blocks(memory.recompute))
+                                   : "\"full\"";
     notes +=
-        fmt::format("train.recompute = \"full\", since \"selective\" does not fit {:.2f} GB{}\n",
+        fmt::format("train.recompute = {}, since \"selective\" does not fit {:.2f} GB{}\n", chosen,
                     1e-9 * least, known ? "" : "; for larger GPUs, set train.memory_budget");
+  }
+  if (memory.host_sums > 0) {
+    notes += fmt::format(
+        "a worker needs up to {:.2f} GB of host memory, since its GPU lacks room for {:.2f} GB of "
+        "gradient sums (docs/memory.md)\n",
+        1e-9 * static_cast<double>(memory.host_peak()),
+        1e-9 * static_cast<double>(memory.host_sums));
   }
   config.train.recompute = memory.recompute;
   return notes + plan::evaluation_warning(memory);

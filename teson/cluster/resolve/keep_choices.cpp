@@ -6,6 +6,7 @@
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/internal/steps.h"
 #include "teson/job/model_kind.h"
+#include "teson/job/recompute.h"
 
 namespace teson::cluster {
 
@@ -27,7 +28,7 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
   if (in_cpp && train.device == job::DeviceKind::automatic) return;
   if (in_cpp && train.device == job::DeviceKind::cuda) {
     const bool needs_graph =
-        train.recompute == job::Recompute::full || config.cluster.workers_per_lane() > 1 ||
+        job::recomputed_blocks(train.recompute) > 0 || config.cluster.workers_per_lane() > 1 ||
         (config.cluster.shards > 1 && config.cluster.share != job::Share::update);
     // Releases that always ran eagerly on GPUs recorded "graph" too, but no train.recompute.
     const bool ran_eagerly =

@@ -2,12 +2,14 @@
 
 #include <utility>
 
+#include <ATen/ops/_foreach_copy.h>
 #include <ATen/record_function.h>
 #include <c10/core/StreamGuard.h>
 
 #include "teson/base/check.h"
 #include "teson/base/host_name.h"
 #include "teson/base/log.h"
+#include "teson/engine/device/device_arrays.h"
 #include "teson/engine/device/launch_window.h"
 #include "teson/engine/devices.h"
 #include "teson/plan/device_buffers.h"
@@ -25,6 +27,26 @@ profile::Scope carrying(const char* collective, const at::Tensor& data) {
   return profile::Scope(profile::Label{.kind = profile::Kind::collective,
                                        .name = collective,
                                        .bytes = static_cast<std::int64_t>(data.nbytes())});
+}
+
+// Transports carry floats, and so bf16 in pairs.
+std::vector<std::size_t> in_floats(std::vector<std::size_t> cuts, const at::Tensor& data) {
+  for (std::size_t& cut : cuts) {
+    TESON_CHECK(cut * data.itemsize() % sizeof(float) == 0, cut);
+    cut = cut * data.itemsize() / sizeof(float);
+  }
+  return cuts;
+}
+
+// train::ShardCollectives::Widen. The number of launches does not grow with the pieces.
+void widen_pairs(c10::Device device, std::span<const std::span<float>> pieces, float* into) {
+  std::vector<at::Tensor> from, to;
+  for (const std::span<float> pairs : pieces) {
+    from.push_back(tensor_at(device, pairs.data(), {2 * std::ssize(pairs)}, at::kBFloat16));
+    to.push_back(tensor_at(device, into, from.back().sizes()));
+    into += 2 * pairs.size();
+  }
+  at::_foreach_copy_(to, from);
 }
 
 }  // namespace
@@ -63,16 +85,12 @@ Result<void> CollectiveStream::all_gather(const train::Shards& shards, const at:
   follow_compute();
   const c10::StreamGuard on_own_stream(stream_);
   const profile::Scope scope = carrying("all-gather", data);
-  auto cuts = shards.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
+  const auto cuts = shards.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
   if (own.defined()) own_part(data, cuts).copy_(own);
-  for (std::size_t& cut : cuts) {
-    TESON_CHECK(cut * data.itemsize() % sizeof(float) == 0, cut);
-    cut = cut * data.itemsize() / sizeof(float);
-  }
   // Unsharded fp32 weights hold the master shard itself.
   const bool is_copy = own.defined() || data.scalar_type() != at::kFloat;
-  TESON_TRY_VOID(
-      collectives_.all_gather(static_cast<float*>(data.mutable_data_ptr()), cuts, is_copy));
+  TESON_TRY_VOID(collectives_.all_gather(static_cast<float*>(data.mutable_data_ptr()),
+                                         in_floats(cuts, data), is_copy));
   gathers_.emplace_back(stream_.device_type()).record(stream_);
   return {};
 }
@@ -91,8 +109,14 @@ Result<void> CollectiveStream::reduce_scatter(const at::Tensor& data, std::size_
   const c10::StreamGuard on_own_stream(stream_);
   const profile::Scope scope = carrying("reduce-scatter", data);
   const auto cuts = shards_.cuts(begin, begin + static_cast<std::size_t>(data.numel()));
-  TESON_TRY_VOID(collectives_.reduce_scatter(data.mutable_data_ptr<float>(), cuts));
-  if (sum.defined()) sum.copy_(own_part(data, cuts));
+  if (data.scalar_type() == at::kFloat) {
+    TESON_TRY_VOID(collectives_.reduce_scatter(data.mutable_data_ptr<float>(), cuts));
+    sum.copy_(own_part(data, cuts));
+  } else {
+    TESON_TRY_VOID(collectives_.reduce_scatter_bf16(
+        static_cast<float*>(data.mutable_data_ptr()), in_floats(cuts, data),
+        sum.mutable_data_ptr<float>(), std::bind_front(widen_pairs, data.device())));
+  }
   scatters_.emplace_back(stream_.device_type()).record(stream_);
   return {};
 }
@@ -101,6 +125,11 @@ Result<void> CollectiveStream::wait_reduce_scatter() {
   RECORD_USER_SCOPE("teson::wait_reduce_scatter");
   const profile::Scope scope = waiting_for("reduce-scatter");
   return wait_oldest(scatters_);
+}
+
+std::span<float> CollectiveStream::scratch() const {
+  if (!scatters_.empty()) scatters_.back().block(current_stream(stream_.device()));
+  return collectives_.scratch();
 }
 
 at::Tensor CollectiveStream::own_part(const at::Tensor& data,

@@ -32,15 +32,15 @@ class CollectiveStream {
   Result<void> all_gather(const train::Shards& shards, const at::Tensor& data, std::size_t begin,
                           const at::Tensor& own);
   Result<void> wait_all_gather();
-  /// `sum` gets this rank's part, unless it is undefined.
+  /// `data` is fp32 or bf16. `sum` gets this rank's part, in fp32.
   Result<void> reduce_scatter(const at::Tensor& data, std::size_t begin, const at::Tensor& sum);
   Result<void> wait_reduce_scatter();
 
   /// See train::Transport::wait.
   Result<void> drain() { return transport_->wait(); }
   train::Transport& transport() const { return *transport_; }
-  /// See train::ShardCollectives::scratch.
-  std::span<float> scratch() const { return collectives_.scratch(); }
+  /// See train::ShardCollectives::scratch. The current stream waits for the queued reduce-scatters.
+  std::span<float> scratch() const;
 
  private:
   CollectiveStream(const train::StoreParts& parts, c10::Device device,

@@ -50,9 +50,10 @@ Result<void> DeviceBuckets::scatter(std::size_t bucket) {
   return schedule_.scatter(bucket);
 }
 
-Result<void> DeviceBuckets::issue(plan::BucketStep step, std::size_t bucket, void* slot) {
+Result<void> DeviceBuckets::issue(plan::BucketStep step, std::size_t bucket, void* slot,
+                                  bool is_bf16) {
   if (slot == nullptr) return issue_(step, bucket, {});
-  const at::ScalarType dtype = dtype_of(bucket, step >= plan::BucketStep::zero_gradient);
+  const at::ScalarType dtype = is_bf16 ? at::kBFloat16 : at::kFloat;
   return issue_(step, bucket, tensor_at(device_, slot, {sharding_.elements(bucket)}, dtype));
 }
 

@@ -32,7 +32,7 @@ class DeviceBuckets final : public train::PassBuckets {
   /// Makes the current stream wait for all reduce-scatters that scatter() has started.
   Result<void> finish() { return schedule_.finish(); }
 
-  Result<void> issue(plan::BucketStep step, std::size_t bucket, void* slot) override;
+  Result<void> issue(plan::BucketStep step, std::size_t bucket, void* slot, bool is_bf16) override;
 
  private:
   at::ScalarType dtype_of(std::size_t bucket, bool is_gradient) const;

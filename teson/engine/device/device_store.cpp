@@ -7,6 +7,7 @@
 #include <ATen/ops/zeros.h>
 #include <c10/core/CachingDeviceAllocator.h>
 
+#include "teson/base/hash.h"
 #include "teson/base/log.h"
 #include "teson/engine/device/collective_stream.h"
 #include "teson/engine/device/device_arrays.h"
@@ -62,18 +63,21 @@ class DeviceStore final : public train::ParameterStore {
   using Kind = plan::BucketStep;
   struct Pass {
     train::Microbatch microbatch;
-    float* shard;                      // null if the sum is not wanted
+    float* shard;                      // null in a forward pass
     std::span<std::uint64_t> digests;  // empty unless it is a trial
   };
 
   Result<train::PassResult> run(const Pass& pass, train::PassKind kind);
   Result<train::PassResult> run_sharded(const Pass& pass, train::PassCall call);
   Result<void> carry_out(const Pass& pass, Kind kind, std::size_t bucket, const at::Tensor& slot);
-  void digest(std::size_t bucket, const float* gradient, std::span<std::uint64_t> digests) const;
+  void digest(std::size_t bucket, const at::Tensor& gradient,
+              std::span<std::uint64_t> digests) const;
+  std::uint64_t digest_in_fp32(const at::Tensor& values) const;
   void log_memory();
   train::PassExperts::Weights own_weights(const Piece& piece, bool is_frozen) const;
 
   std::int64_t elements() const { return model_.layout().elements; }
+  std::size_t shard_elements() const { return pieces_.back().place + pieces_.back().elements; }
   bool is_master_whole() const { return master_.numel() == elements(); }
   at::Tensor view(const float* data, std::size_t count) const {
     return tensor_at(device_, data, {static_cast<std::int64_t>(count)});
@@ -107,7 +111,9 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, c10::Device device, int
       model_(parts.engine.model()),
       device_(device),
       stream_(std::move(stream)),
-      sharding_{.cuts = parts.shards.buckets(), .prefetch = parts.prefetch},
+      sharding_{.cuts = parts.shards.buckets(),
+                .prefetch = parts.prefetch,
+                .shard_cuts = parts.shards.earliest_places()},
       pieces_(parts.shards.pieces(parts.group.rank())),
       is_stale_(pieces_.size(), true) {
   const train::Gathers gathers = parts.engine.pass().traits().gathers;
@@ -142,7 +148,7 @@ DeviceStore::DeviceStore(const train::StoreParts& parts, c10::Device device, int
   }
   master_ = weights_.defined() && weights_.scalar_type() == at::kFloat
                 ? weights_
-                : zeros(pieces_.back().place + pieces_.back().elements, job::Compute::fp32);
+                : zeros(shard_elements(), job::Compute::fp32);
 }
 
 train::PassExperts::Weights DeviceStore::own_weights(const Piece& piece, bool is_frozen) const {
@@ -222,19 +228,15 @@ Result<void> DeviceStore::visit(const train::FlatEntry& entry, const Visit& show
 }
 
 Result<float> DeviceStore::trial(const data::Batch& batch, std::span<std::uint64_t> digests) {
-  if (stream_) {
-    TESON_TRY(const auto result, run({{batch}, nullptr, digests}, train::PassKind::training));
-    // Garbage from a rank that has aborted must not count against the model.
-    TESON_TRY_VOID(parts_.group.agree({}));
-    return result.loss;
-  }
   // With the size of a lane's buffer, the caching allocator reuses it for the first lane.
   const train::GradientBuffer buffer(
-      parts_.arrays, pieces_.front().elements,
+      parts_.arrays, shard_elements(),
       parts_.engine.pass().traits().reports_use ? digests.size() : 0);
   const train::Array gradient = parts_.arrays.allocate(buffer.elements());
   TESON_TRY(const auto result, run({{batch}, gradient.get(), digests}, train::PassKind::training));
-  digest(0, gradient.get(), digests);
+  if (!stream_) digest(0, view(gradient.get(), shard_elements()), digests);
+  // Garbage from a rank that has aborted must not count against the model.
+  TESON_TRY_VOID(parts_.group.agree({}));
   return result.loss;
 }
 
@@ -260,12 +262,13 @@ Result<train::PassResult> DeviceStore::run_sharded(const Pass& pass, train::Pass
   DeviceBuckets buckets(model_, device_, sharding_,
                         std::bind_front(&DeviceStore::carry_out, this, pass));
   call.transport = &stream_->transport();
+  if (pass.shard != nullptr) call.shard = {pass.shard, shard_elements()};
   if (asks_for_buckets_) {
     call.buckets = &buckets;
     call.sharding = &sharding_;
     call.experts = experts_.get();
   }
-  if (experts_) experts_->begin(pass.microbatch, pass.shard);
+  if (experts_) experts_->begin(pass.microbatch, call.is_trial ? nullptr : pass.shard);
   const std::size_t unasked = asks_for_buckets_ ? 0 : pieces_.size();
   for (std::size_t bucket = 0; bucket < unasked; ++bucket)
     TESON_TRY_VOID(buckets.gather({&bucket, 1}, std::nullopt));
@@ -298,11 +301,11 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
   if (kind == Kind::reduce_scatter && scatters) {
     const at::Tensor gradient =
         slot.defined() ? slot : view(gradient_.get() + begin, static_cast<std::size_t>(count));
-    if (pass.digests.empty())
-      return stream_->reduce_scatter(gradient, begin, view(pass.shard + own.place, own.elements));
-    TESON_TRY_VOID(stream_->drain());
-    digest(bucket, gradient.const_data_ptr<float>(), pass.digests);
-    return stream_->reduce_scatter(gradient, begin, {});
+    if (!pass.digests.empty()) {
+      TESON_TRY_VOID(stream_->drain());
+      digest(bucket, gradient, pass.digests);
+    }
+    return stream_->reduce_scatter(gradient, begin, view(pass.shard + own.place, own.elements));
   }
   if (kind == Kind::wait_all_gather && gathers) TESON_TRY_VOID(stream_->wait_all_gather());
   if (kind == Kind::wait_all_gather) is_stale_[bucket] = false;
@@ -310,14 +313,30 @@ Result<void> DeviceStore::carry_out(const Pass& pass, Kind kind, std::size_t buc
   return {};
 }
 
-void DeviceStore::digest(std::size_t bucket, const float* gradient,
+// The history begins with these digests, so they must not depend on a bucket's type.
+std::uint64_t DeviceStore::digest_in_fp32(const at::Tensor& values) const {
+  if (values.scalar_type() == at::kFloat)
+    return train::digest_of(
+        parts_.arrays, {values.const_data_ptr<float>(), static_cast<std::size_t>(values.numel())});
+  const std::span<const float> scratch = stream_->scratch();
+  std::vector<std::uint64_t> digests;
+  for (const at::Tensor& part : values.split(std::ssize(scratch))) {
+    const auto wide = scratch.first(static_cast<std::size_t>(part.numel()));
+    view(wide.data(), wide.size()).copy_(part);
+    const auto blocks = train::chunks_of(wide, train::flat_block);
+    digests.resize(digests.size() + blocks.size());
+    parts_.arrays.digest(blocks, std::span(digests).last(blocks.size()));
+  }
+  return hash64(std::as_bytes(std::span(digests)));
+}
+
+void DeviceStore::digest(std::size_t bucket, const at::Tensor& gradient,
                          std::span<std::uint64_t> digests) const {
   const std::vector<std::int64_t>& cuts = parts_.shards.buckets();
   for (std::size_t i = 0; i < digests.size(); ++i) {
     const train::FlatEntry& entry = model_.layout().entries[i];
     if (entry.offset < cuts[bucket] || entry.offset >= cuts[bucket + 1]) continue;
-    digests[i] = train::digest_of(parts_.arrays, {gradient + (entry.offset - cuts[bucket]),
-                                                  static_cast<std::size_t>(entry.elements)});
+    digests[i] = digest_in_fp32(gradient.narrow(0, entry.offset - cuts[bucket], entry.elements));
   }
 }
 
@@ -339,8 +358,12 @@ Result<std::unique_ptr<train::ParameterStore>> device_store(const train::StorePa
 std::optional<plan::Sharding> sharding_of(const job::Config& config, const train::Model& model) {
   const job::ClusterSection& cluster = config.cluster;
   if (cluster.sharding_degree() == 1) return std::nullopt;
-  return make_transient({.cuts = model.layout().buckets(cluster.buckets, cluster.bucket_mb),
-                         .prefetch = plan::parameters_in(cluster.prefetch_mb)},
+  const train::Shards shards(model.layout(),
+                             model.layout().buckets(cluster.buckets, cluster.bucket_mb),
+                             cluster.sharding_degree());
+  return make_transient({.cuts = shards.buckets(),
+                         .prefetch = plan::parameters_in(cluster.prefetch_mb),
+                         .shard_cuts = shards.earliest_places()},
                         model, cluster.share, config.batch.microbatches,
                         model.frozen_layout().buckets(cluster.buckets, cluster.bucket_mb));
 }

@@ -53,7 +53,8 @@ Schedule schedule_of(graph::StageGraphs stage, const std::optional<graph::Shardi
 }
 
 // Shards and replicas run the same graph, so these are the graphs of all ranks.
-void expect_matching_ranks(const std::vector<std::string>& sets) {
+void expect_matching_ranks(std::vector<std::string> sets) {
+  sets.insert(sets.begin(), "cluster.share=weights");  // It has the most collectives.
   const job::Config config =
       job::load_config(TESON_SOURCE_DIR "/configs/llama3_405b.toml", sets).value();
   const job::ClusterSection& cluster = config.cluster;

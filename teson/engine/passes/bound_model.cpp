@@ -8,6 +8,7 @@
 #include <malloc.h>
 
 #include "teson/data/batch.h"
+#include "teson/graph/gpu/write_gradients.h"
 #include "teson/graph/passes.h"
 #include "teson/job/recompute.h"
 #include "teson/profile/scope.h"
@@ -92,6 +93,11 @@ Result<void> optimize(graph::Graph& graph, const job::TrainSection& settings) {
   TESON_TRY_VOID(graph::run_passes(graph, passes_left_out(settings),
                                    job::recomputed_blocks(settings.recompute)));
   return {};
+}
+
+void write_gradients(graph::Graph& graph, const job::TrainSection& settings, int microbatches) {
+  if (graph.target == graph::Target::gpu && settings.version >= 4)
+    graph::gpu::write_gradients(graph, /*is_only_pass=*/microbatches == 1);
 }
 
 Error suggest_eager(const Error& error) {

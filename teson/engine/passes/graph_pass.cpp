@@ -17,6 +17,7 @@
 #include "teson/engine/torch_error.h"
 #include "teson/graph/collectives.h"
 #include "teson/graph/find_not_finite.h"
+#include "teson/graph/gpu/save_in_shard.h"
 #include "teson/graph/loops.h"
 
 namespace teson::engine {
@@ -27,9 +28,10 @@ using train::PassKind;
 
 class GraphPass final : public train::Pass {
  public:
-  GraphPass(std::unique_ptr<BoundModel> model, c10::Device device)
+  GraphPass(std::unique_ptr<BoundModel> model, c10::Device device, int microbatches)
       : whole_(std::move(model)),
         device_(device),
+        microbatches_(microbatches),
         window_(device),
         is_debug_(whole_->settings().engine == job::EngineKind::debug && device.is_cpu()) {}
 
@@ -73,6 +75,7 @@ class GraphPass final : public train::Pass {
     const void* weights = nullptr;  // that it reads
     std::optional<FinalGradients> finals;
     std::optional<BucketRequests> requests;  // on a CPU with buckets
+    bool saves_in_shard = false;
   };
   struct Queued {
     Input input;
@@ -88,6 +91,7 @@ class GraphPass final : public train::Pass {
 
   std::unique_ptr<BoundModel> whole_;
   c10::Device device_;
+  int microbatches_;
   LaunchWindow window_;
   bool is_debug_;
   std::optional<ModelPart> part_;
@@ -120,6 +124,7 @@ Result<GraphPass::Queued> GraphPass::enqueue(const PassCall& call) {
   TESON_CHECK(pass.weights == call.weights.trained.data());
   whole_->seed(call.batch);  // not before: a capture may draw random numbers
   if (part_) TESON_TRY_VOID(part_->begin(input.tensor, call.kind, *pass.executor));
+  if (pass.saves_in_shard) pass.executor->bind_saved(std::as_writable_bytes(call.shard));
   TESON_TRY(at::Tensor loss, execute(pass, input.tensor, call, listener));
   if (part_) TESON_TRY_VOID(part_->end(call.kind));
   return Queued{std::move(input), std::move(loss)};
@@ -142,10 +147,12 @@ Result<at::Tensor> GraphPass::execute(Compiled& pass, const at::Tensor& input, c
         pass.finals->after(node);
         if (pass.requests) return pass.requests->after(node);
         if (!node.collective) return {};
-        const graph::ValueId slot = node.collective->slot;
-        return call.buckets->issue(
-            node.collective->kind, node.collective->bucket,
-            slot == graph::no_value ? nullptr : executor.tensor(slot).mutable_data_ptr());
+        const graph::Collective& step = *node.collective;
+        if (step.slot == graph::no_value)
+          return call.buckets->issue(step.kind, step.bucket, nullptr, false);
+        const at::Tensor& slot = executor.tensor(step.slot);
+        return call.buckets->issue(step.kind, step.bucket, slot.mutable_data_ptr(),
+                                   slot.scalar_type() == at::kBFloat16);
       });
 }
 
@@ -176,7 +183,11 @@ Result<void> GraphPass::prepare(const at::Tensor& input, PassKind kind, const Pa
   TESON_TRY(auto graph, part_ ? part_->take_graph(input, kind)
                               : whole_->compile(input, kind == PassKind::training,
                                                 on_cpu ? graph::Target::cpu : graph::Target::gpu));
-  if (call.sharding != nullptr && !on_cpu) graph::insert_collectives(graph, *call.sharding);
+  write_gradients(graph, whole_->settings(), microbatches_);
+  if (call.sharding != nullptr && !on_cpu) {
+    graph::insert_collectives(graph, *call.sharding);
+    pass.saves_in_shard = graph::gpu::save_in_shard(graph, *call.sharding) > 0;
+  }
   graph::ExecutorOptions options{.shares_with = largest_,
                                  .device = device_,
                                  .frozen = call.weights.frozen,
@@ -197,8 +208,9 @@ Result<void> GraphPass::prepare(const at::Tensor& input, PassKind kind, const Pa
 
 }  // namespace
 
-std::unique_ptr<train::Pass> graph_pass(std::unique_ptr<BoundModel> model, c10::Device device) {
-  return std::make_unique<GraphPass>(std::move(model), device);
+std::unique_ptr<train::Pass> graph_pass(std::unique_ptr<BoundModel> model, c10::Device device,
+                                        int microbatches) {
+  return std::make_unique<GraphPass>(std::move(model), device, microbatches);
 }
 
 }  // namespace teson::engine

@@ -13,6 +13,7 @@ namespace teson::engine {
 ///
 /// With train.engine = "debug" the bits are those of eager_pass. A pass then ends at the first
 /// operator that makes infinity or NaN out of finite numbers, and names it.
-std::unique_ptr<train::Pass> graph_pass(std::unique_ptr<BoundModel> model, c10::Device device);
+std::unique_ptr<train::Pass> graph_pass(std::unique_ptr<BoundModel> model, c10::Device device,
+                                        int microbatches);
 
 }  // namespace teson::engine

@@ -17,6 +17,8 @@ bool reduces_in_its_result(const Graph& graph, const Node& node) {
          graph.at(node.results.front()).sizes.empty();
 }
 
+}  // namespace
+
 PlannedCall plan_call(const Graph& graph, std::size_t place) {
   const Node& node = graph.nodes[place];
   PlannedCall call{.node = place};
@@ -34,8 +36,6 @@ PlannedCall plan_call(const Graph& graph, std::size_t place) {
   }
   return call;
 }
-
-}  // namespace
 
 std::optional<std::size_t> copied_argument(const Node& node) {
   const std::string_view name = node.op->operator_name().name;

@@ -17,6 +17,8 @@ struct PlannedCall {
   bool allocates = false;
 };
 
+PlannedCall plan_call(const Graph& graph, std::size_t place);
+
 /// What an Executor and a dry run both know before any memory is allocated.
 struct CallPlan {
   explicit CallPlan(const Graph& graph);

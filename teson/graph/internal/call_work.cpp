@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "teson/graph/gpu/gpu_region.h"
+#include "teson/graph/gpu/gradient_operators.h"
 #include "teson/graph/internal/call_plan.h"
 #include "teson/graph/internal/round_up.h"
 #include "teson/graph/parallel/mesh_operators.h"
@@ -71,7 +72,7 @@ double matmul_flops(const Graph& graph, const Node& node) {
     return (is_backward ? 4 : 2) * elements_in(graph, output) * elements_in(graph, weight) /
            static_cast<double>(graph.at(weight).sizes.front());
   }
-  const bool is_known = name.starts_with("aten::") || name == "teson::addmm_";
+  const bool is_known = name.starts_with("aten::") || name.starts_with("teson::");
   if (!is_known || !(name.ends_with("mm") || name.ends_with("mm_"))) return 0;
   // What is added to the product comes before its two factors.
   const std::size_t left = name.find("add") == std::string_view::npos ? 0 : 1;
@@ -79,9 +80,25 @@ double matmul_flops(const Graph& graph, const Node& node) {
          static_cast<double>(graph.at(operands[left + 1]).sizes.back());
 }
 
+// See gpu/gradient_operators.h.
+std::int64_t gradient_workspace(const Graph& graph, const Node& node) {
+  const bool adds_rows = node.op == gpu::add_rows_operator();
+  if (!adds_rows && node.op != gpu::write_product_operator()) return 0;
+  const Value& gradient = graph.at(node.adds_to.front());
+  const at::ScalarType dtype = graph.at(operands_of(node).front()).dtype;
+  const auto bytes = gradient.elements() * static_cast<std::int64_t>(c10::elementSize(dtype));
+  if (adds_rows) return bytes / gpu::table_slices;
+  return gradient.dtype == dtype ? 0 : bytes;
+}
+
 }  // namespace
 
 plan::PassWork work_of(const Graph& graph, const Node& node) {
+  if (node.collective && node.collective->kind == Collective::Kind::reduce_scatter) {
+    const ValueId slot = node.collective->slot;
+    if (slot != no_value && graph.at(slot).dtype == at::kBFloat16)
+      return {.bf16_gradients = graph.at(slot).elements()};
+  }
   const bool zeroes = node.collective && node.collective->kind == Collective::Kind::zero_gradient;
   if (node.collective ? !zeroes : communicates(node)) return {};
   if (const auto name = operator_of(node); name.starts_with("teson::flash_attention"))
@@ -99,6 +116,7 @@ plan::PassWork work_of(const Graph& graph, const Node& node) {
 // block of a head, and dK and dV for every query head. Of packed rows, the worst case counts.
 std::int64_t workspace_of(const Graph& graph, const Node& node) {
   constexpr std::int64_t multiprocessors = 132, block = 128, documents_max = 256;
+  if (!node.adds_to.empty()) return gradient_workspace(graph, node);
   if (operator_of(node) != "teson::flash_attention_backward") return 0;
   const Value& queries = graph.at(node.argument("queries").values.front());
   const std::int64_t rows = queries.sizes[0], heads = queries.sizes[1], length = queries.sizes[2],

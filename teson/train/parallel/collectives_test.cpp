@@ -225,6 +225,36 @@ TEST_F(DeviceCollectives, two_stages_keep_the_bits_and_send_between_nodes_what_a
   }
 }
 
+TEST_F(DeviceCollectives, terms_in_bf16_have_the_sum_that_they_have_in_fp32) {
+  const std::vector<std::size_t> cuts = {0, 100, 100, 418, 430, 700, 702, 1000, 1000};
+  const std::vector<std::size_t> pair_cuts = {0, 50, 50, 209, 215, 350, 351, 500, 500};
+  const auto widen = [](std::span<const std::span<float>> pieces, float* into) {
+    for (const std::span<float> piece : pieces) {
+      for (const float& pair : piece) {
+        *into++ = std::bit_cast<float>(std::bit_cast<std::uint32_t>(pair) << 16U);
+        *into++ = std::bit_cast<float>(std::bit_cast<std::uint32_t>(pair) & 0xffff0000U);
+      }
+    }
+  };
+  for (const int per_node : {1, 2, 4, 8}) {
+    comm::test::TestGroup(8).run(1, [&](comm::Communicator& ranks) {
+      Watched transport(ranks, *arrays_, [](const Exchange&) { return Result<void>(); });
+      ShardCollectives collectives(transport, *arrays_, {ranks.rank(), 8, per_node}, 1024);
+      Floats wide = lanes_sum(ranks.rank(), 1, 1000), pairs;
+      const auto bits = [&](std::size_t i) { return std::bit_cast<std::uint32_t>(wide[i]) >> 16U; };
+      for (std::size_t i = 0; i < wide.size(); i += 2)
+        pairs.push_back(std::bit_cast<float>(bits(i) | bits(i + 1) << 16U));
+      widen(std::vector{std::span(pairs)}, wide.data());
+      EXPECT_TRUE(collectives.reduce_scatter(wide.data(), cuts));
+      const Floats expected(wide.data() + cuts[ranks.rank()], wide.data() + cuts[ranks.rank() + 1]);
+      Floats sum(expected.size());
+      EXPECT_TRUE(collectives.reduce_scatter_bf16(pairs.data(), pair_cuts, sum.data(), widen));
+      EXPECT_EQ(sum, expected) << per_node;
+      EXPECT_TRUE(ranks.barrier().wait());
+    });
+  }
+}
+
 TEST_F(DeviceCollectives, replicas_add_within_their_hosts_first) {
   // With each layout: how many half gradients cross between hosts. Rank r < 8 has lane r.
   const std::map<std::vector<std::uint64_t>, std::size_t> layouts = {

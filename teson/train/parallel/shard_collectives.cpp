@@ -91,6 +91,39 @@ Result<void> ShardCollectives::reduce_scatter(float* data, std::span<const std::
   }
 }
 
+// A third of the buffer receives, and the rest holds the widened terms.
+Result<void> ShardCollectives::reduce_scatter_bf16(float* pairs, std::span<const std::size_t> cuts,
+                                                   float* sum, const Widen& widen) {
+  constexpr std::size_t alignment = 4;
+  const std::size_t ranks = cuts.size() - 1, members = static_cast<std::size_t>(mesh_.per_node);
+  const std::size_t at_once = receive_elements_ / (3 * ranks * alignment) * alignment;
+  TESON_CHECK(at_once > 0, receive_elements_);
+  float* const widened = received_.get() + ranks * at_once;
+  for (std::size_t first = 0;; first += at_once) {
+    Slices slices = slices_of(pairs, cuts, first, at_once), terms;
+    if (std::ranges::all_of(slices, [](auto slice) { return slice.empty(); })) return {};
+    TESON_TRY(auto sums, receive_terms(within_nodes_, slices));
+    auto next = sums.begin();
+    float* free = widened;
+    for (const int offset : within_nodes_.offsets) {
+      std::span<float>& own = slices[shard_at(mesh_.rank, offset)];
+      if (own.empty()) continue;
+      terms.push_back(own);
+      terms.emplace_back(next->others, (members - 1) * own.size());
+      own = {free, 2 * own.size()};
+      *next++ = {own, free + own.size(), own.size()};
+      free += members * own.size();
+    }
+    if (!sums.empty()) {
+      widen(terms, widened);
+      arrays_.sum_in_order(sums, mesh_.per_node);
+    }
+    TESON_TRY_VOID(reduce(between_nodes_, slices));
+    if (const auto own = slices[shard_at(mesh_.rank, 0)]; !own.empty())
+      arrays_.copy(own, sum + 2 * first);
+  }
+}
+
 // Shards are cut at blocks, so a node's ranks first trade the few elements that make theirs equal.
 // That takes neither padding nor a second buffer.
 Result<void> ShardCollectives::gather_in_equal_parts(const Slices& slices, const Slices& nodes) {
@@ -126,8 +159,8 @@ Result<void> ShardCollectives::gather(const Stage& stage, const Slices& slices) 
 
 // Numbering the members by XOR only swaps operands in the tree, which changes no sum, and makes
 // this rank's term the leftmost.
-Result<void> ShardCollectives::reduce(const Stage& stage, const Slices& slices) {
-  if (stage.members == 1) return {};
+Result<std::vector<OrderedSum>> ShardCollectives::receive_terms(const Stage& stage,
+                                                                const Slices& slices) {
   Exchange exchange{.name = "teson::reduce_scatter"};
   std::vector<OrderedSum> sums;
   float* free = received_.get();
@@ -141,6 +174,12 @@ Result<void> ShardCollectives::reduce(const Stage& stage, const Slices& slices) 
     }
   }
   TESON_TRY_VOID(transport_.run(exchange));
+  return sums;
+}
+
+Result<void> ShardCollectives::reduce(const Stage& stage, const Slices& slices) {
+  if (stage.members == 1) return {};
+  TESON_TRY(const auto sums, receive_terms(stage, slices));
   if (!sums.empty()) arrays_.sum_in_order(sums, stage.members);
   return {};
 }

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <span>
 #include <string>
 #include <vector>
@@ -40,6 +41,12 @@ class ShardCollectives {
   Result<void> all_gather(float* data, std::span<const std::size_t> cuts, bool is_copy);
   /// Leaves this rank's shard of the sum in its place in `data`. The rest becomes undefined.
   Result<void> reduce_scatter(float* data, std::span<const std::size_t> cuts);
+  /// Converts pieces of bf16 pairs to fp32, and writes them one after another.
+  using Widen = std::function<void(std::span<const std::span<float>> pieces, float* into)>;
+  /// The same sum in fp32, of terms that stay bf16 through the first stage. Each float of `pairs`
+  /// holds two of them, and `cuts` count pairs. This rank's shard is written to `sum`.
+  Result<void> reduce_scatter_bf16(float* pairs, std::span<const std::size_t> cuts, float* sum,
+                                   const Widen& widen);
 
   /// The receive buffer, which others may use while no reduce-scatter is queued.
   std::span<float> scratch() const { return {received_.get(), receive_elements_}; }
@@ -55,6 +62,7 @@ class ShardCollectives {
 
   Result<void> gather_in_equal_parts(const Slices& slices, const Slices& nodes);
   Result<void> gather(const Stage& stage, const Slices& slices);
+  Result<std::vector<OrderedSum>> receive_terms(const Stage& stage, const Slices& slices);
   Result<void> reduce(const Stage& stage, const Slices& slices);
 
   Transport& transport_;

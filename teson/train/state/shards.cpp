@@ -89,6 +89,18 @@ std::vector<std::size_t> Shards::cuts(std::size_t begin, std::size_t end) const 
   return cuts;
 }
 
+std::vector<std::int64_t> Shards::earliest_places() const {
+  std::vector<std::int64_t> places{0};
+  for (const Cuts& cuts : cuts_) {
+    std::int64_t& end = places.emplace_back(layout_.elements);
+    for (int rank = 0; std::cmp_less(rank, ranks_); ++rank) {
+      const Piece piece = piece_of(cuts, rank);
+      end = std::min(end, static_cast<std::int64_t>(piece.place + piece.elements));
+    }
+  }
+  return places;
+}
+
 std::vector<FlatBlock> Shards::blocks(int rank) const {
   std::vector<FlatBlock> own;
   const auto at = static_cast<std::size_t>(rank);

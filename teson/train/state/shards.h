@@ -37,6 +37,8 @@ class Shards {
   Piece piece(int rank, std::size_t begin, std::size_t end) const;
   /// The same for all ranks: rank r has [cuts[r], cuts[r + 1]), counted from `begin`.
   std::vector<std::size_t> cuts(std::size_t begin, std::size_t end) const;
+  /// For each bucket, the earliest Piece::place of any rank; then the size of the smallest shard.
+  std::vector<std::int64_t> earliest_places() const;
 
   /// The blocks of a rank, counted as the arrays of its shard are.
   std::vector<FlatBlock> blocks(int rank) const;

@@ -297,6 +297,10 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, std::size_t bytes, cudaM
     throw mock::NeedsDevice();
   }
   if (mock::rehearsal() != Rehearsal::none || mock::is_hollow(to)) return status();
+  // A large copy of hollow memory takes no host memory either: dropped pages read as zeros.
+  if (mock::is_hollow(from) && !is_device(to) && bytes >= (64U << 20) && bytes % 4096 == 0 &&
+      ::madvise(to, bytes, MADV_DONTNEED) == 0)
+    return status();
   if (is_device(from)) queue_access(number_of(stream), {from, bytes, false, "cudaMemcpy"});
   if (is_device(to)) queue_access(number_of(stream), {to, bytes, true, "cudaMemcpy"});
   std::memmove(backing_memory(to), backing_memory(from), bytes);

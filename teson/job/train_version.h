@@ -1,0 +1,8 @@
+#pragma once
+
+namespace teson::job {
+
+/// The train.version of a new run. docs/compatibility.md has the rules of each version.
+inline constexpr int newest_train_version = 4;
+
+}  // namespace teson::job

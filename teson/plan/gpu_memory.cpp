@@ -56,13 +56,14 @@ std::int64_t nccl_bytes(const job::ClusterSection& cluster, const Mesh& mesh) {
 // A worker's partial sums of the gradient.
 class PartialSums {
  public:
-  PartialSums(const job::Config& config, const Mesh& mesh, std::int64_t parameters)
+  PartialSums(const job::Config& config, const Mesh& mesh, std::int64_t parameters, double capacity)
       : waves_(mesh.waves),
         totals_(mesh.replicas > 1 ? 1 : 0),
         usual_(lane_sums(mesh) - totals_),
         in_recovery_(lane_sums_in_recovery(config, mesh) - totals_),
         shard_(std::max<std::int64_t>(1, master_bytes * parameters / mesh.shards)),
-        round_(totals_ * master_bytes * receive_elements(parameters)) {}
+        round_(totals_ * master_bytes * receive_elements(parameters)),
+        for_evaluator_(config.train.evaluate_batches > 0 ? 2 * runtime_reserve(capacity) : 0) {}
 
   // The all-reduce receives in a buffer of this size, and stages offloaded sums in another.
   std::int64_t round_bytes() const { return round_; }
@@ -74,7 +75,7 @@ class PartialSums {
     const auto room_in = [&](double bytes) {
       return 1 + static_cast<int>(std::clamp(bytes / static_cast<double>(shard_), 0.0, 1e6));
     };
-    if (const int room = room_in(spare) - totals_; room >= in_recovery_)
+    if (const int room = room_in(spare - for_evaluator_) - totals_; room >= in_recovery_)
       return {.on_device = room, .reduces_in_place = false};
     const int on_device = std::min(usual_, room_in(spare - static_cast<double>(round_)));
     return {.on_device = on_device, .pinned = usual_ - on_device};
@@ -99,6 +100,7 @@ class PartialSums {
   int totals_;  // 1 if there is a sum over several replicas, which the next two leave out
   int usual_, in_recovery_;
   std::int64_t shard_, round_;
+  double for_evaluator_;  // an allowance, since a worker does not know the plan
 };
 
 }  // namespace
@@ -109,7 +111,7 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
   const PassMemory& pass = passes.of(config);
   const Model& model = passes.model(config);
   const bool is_measured = pass.source.kind == PassSource::Kind::dry_run;
-  const PartialSums sums(config, mesh, model.trained);
+  const PartialSums sums(config, mesh, model.trained, capacity);
   const std::int64_t shard = master_bytes * model.trained / mesh.shards;
   const GpuMemory state{.device = gpu_state(config, model, placement),
                         .survivors = planned_survivors(config, mesh),
@@ -147,7 +149,7 @@ GpuMemory gpu_memory_of(const job::Config& config, const Placement& placement,
 SumPlacement place_sums(const job::Config& config, std::int64_t parameters, std::int64_t peak_bytes,
                         double capacity) {
   const Mesh mesh(config, placement_of(config));
-  const PartialSums sums(config, mesh, parameters);
+  const PartialSums sums(config, mesh, parameters, capacity);
   const GpuMemory memory{.nccl = nccl_bytes(config.cluster, mesh), .capacity = capacity};
   // The all-reduce allocates its receive buffer only after the first passes.
   return sums.place(memory.usable() - static_cast<double>(peak_bytes + sums.round_bytes()));

@@ -56,7 +56,7 @@ TEST_F(GpuPlan, counts_the_bytes_of_each_sharding_mode) {
 // If two replicas fail after three lanes, the one that holds lanes 32 to 34 (two sums) is dealt 3
 // and 19 (two more), and 20 to 23 (three buffers). With the total, that is eight in place of five.
 TEST_F(GpuPlan, recovery_and_the_reserve_decide_what_fits) {
-  const auto json = nlohmann::json::parse(to_json(with({})));
+  const auto json = nlohmann::json::parse(to_json(with({"train.memory_budget=88e9"})));
   EXPECT_EQ(json["device_peak_bytes"], 62'792'657'920);
   EXPECT_EQ(json["recovery_peak_bytes"], 74'838'049'792);
   EXPECT_EQ(json["host_held_by"]["checkpoint"], 12 * parameters / 8);
@@ -64,8 +64,9 @@ TEST_F(GpuPlan, recovery_and_the_reserve_decide_what_fits) {
   EXPECT_EQ(json["fits"], true);
   // 32 channels of 12 MiB for seven peers and the all-gather, and of 4 MiB for the other replicas.
   EXPECT_EQ(json["nccl_bytes"], std::int64_t{32} * (9 * 12 + 4) << 20);
-  EXPECT_FALSE(with({"train.memory_budget=81.6e9"}).worker.gpu->reduces_in_place);
-  EXPECT_TRUE(with({"train.memory_budget=81.5e9"}).worker.gpu->reduces_in_place);
+  // That makes 81.6 GB with the reserve, and 6 GB are left to the evaluator.
+  EXPECT_FALSE(with({"train.memory_budget=87.6e9"}).worker.gpu->reduces_in_place);
+  EXPECT_TRUE(with({"train.memory_budget=87.5e9"}).worker.gpu->reduces_in_place);
   EXPECT_EQ(with({"cluster.min_replicas=1"}).worker.gpu->survivors, 4);
   for (const char* fixed : {"cluster.min_replicas=8", "train.mode=elastic"})
     EXPECT_EQ(with({fixed}).worker.gpu->recovery_peak, 62'792'657'920);
@@ -111,10 +112,12 @@ TEST_F(GpuPlan, recomputes_the_fewest_blocks_that_leave_room_for_the_evaluator) 
   EXPECT_EQ(with({"train.recompute=99"}).worker.memory.activations, 10 * giga);
 }
 
-// The evaluator's 3 GB and its context's 1.5 GB come on top of the 81.6 GB above.
+// The evaluator's 3 GB and its context's 1.5 GB come on top of the 65.8 GB above.
 TEST_F(GpuPlan, the_evaluator_must_fit_during_a_recovery) {
-  EXPECT_TRUE(with({"train.memory_budget=86.1e9"}).worker.gpu->evaluation_fits());
-  EXPECT_FALSE(with({"train.memory_budget=86.0e9"}).worker.gpu->evaluation_fits());
+  EXPECT_TRUE(with({"train.memory_budget=70.4e9", "train.recompute=selective"})
+                  .worker.gpu->evaluation_fits());
+  EXPECT_FALSE(with({"train.memory_budget=70.2e9", "train.recompute=selective"})
+                   .worker.gpu->evaluation_fits());
 }
 
 TEST_F(GpuPlan, names_a_layout_with_the_same_global_batch) {

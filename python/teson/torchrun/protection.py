@@ -252,7 +252,7 @@ class Protection:
         return labels
 
     def _labels_of_foreign(self, file: Path, status: os.stat_result) -> list[str]:
-        """Whether or not it is kept, the user hears that another run's checkpoint is being replaced."""
+        """Kept or not, the user hears that another run's checkpoint is being replaced."""
         # A checkpoint also has text files, but such files alone may be mere logs.
         may_be_text = self._link.job.past["earlier_run"] or self._lasting_bytes
         if not (may_be_text or is_binary(file)) or not self._foreign_label():

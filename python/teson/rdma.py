@@ -15,7 +15,7 @@ from typing import Any, Callable
 import numpy
 
 from teson.actor import Future, arrays, services, this_proc
-from teson.actor.actor_mesh import agents
+from teson.actor.actor_mesh import ActorMesh, agents
 from teson.actor.future import in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.services import warn
@@ -56,6 +56,7 @@ class RDMABuffer:
 
     def __init__(self, data: Any) -> None:
         this_proc()
+        self._program = services.program_id
         self._proc = services.own_proc
         self._key = next(_keys)
         _regions[self._key] = _as_bytes(data)
@@ -75,7 +76,11 @@ class RDMABuffer:
 
     def drop(self) -> Future[None]:
         """Releases the memory. Later transfers fail."""
-        return agents([self._proc]).apply.call_one(_drop, self._key)
+        return self._agent().apply.call_one(_drop, self._key)
+
+    def _agent(self) -> ActorMesh:
+        services.check_program(self._program, "this RDMABuffer")
+        return agents([self._proc])
 
     def _read(self, into: Any, timeout: float) -> None:
         key = next(_keys)
@@ -94,7 +99,7 @@ class RDMABuffer:
         self._ask(((bool, _Part(source, self._key, start)) for start in starts), timeout)
 
     def _ask(self, requests: Iterable[tuple[object, ...]], timeout: float) -> set[object]:
-        apply = agents([self._proc]).apply
+        apply = self._agent().apply
         waiting: collections.deque[Future[object]] = collections.deque()
         results = set()
         for request in requests:

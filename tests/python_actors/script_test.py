@@ -157,3 +157,51 @@ def test_a_class_from_a_prompt_can_be_redefined(case):
     env = {**os.environ, "PYTHONPATH": os.path.dirname(teson.__path__[0])}
     how = {"input": textwrap.dedent(cells), "cwd": case.folder, "env": env, "text": True}
     assert subprocess.check_output([sys.executable], **how) == "1\n2\n"
+
+
+def test_handles_of_another_program_can_be_loaded_but_not_used(case):
+    body = """
+        import multiprocessing, pathlib, pickle
+        from teson.rdma import RDMABuffer
+        from teson.spmd import setup_torch_elastic_env
+
+        def make_handles():
+            procs = this_host().spawn_procs({"n": 1})
+            probe = procs.spawn("probe", Probe)
+            port, _ = Channel.open()
+            return cluster_hosts(), procs, probe, probe.echo, port, RDMABuffer(bytearray(1))
+
+        def use(hosts, procs, probe, echo, port, buffer):
+            for action in (
+                hosts.slice(hosts=0).spawn_procs,
+                lambda: procs.flatten("m").spawn("other", Probe),
+                lambda: setup_torch_elastic_env(procs),
+                probe.slice(n=0).pid.call_one,
+                echo.broadcast,
+                lambda: port.send(1),
+                lambda: buffer.read_into(bytearray(1)).get(),
+                buffer.drop,
+                probe.stop,
+                procs.stop,
+            ):
+                try:
+                    action()
+                except RuntimeError as error:
+                    print(error, flush=True)
+
+        if __name__ == "__main__":
+            handles = make_handles()
+            saved = pathlib.Path("handles")
+            if saved.exists():
+                use(*pickle.loads(saved.read_bytes()))
+            else:
+                saved.write_bytes(pickle.dumps(handles))
+                for method in "spawn", "fork":
+                    child = multiprocessing.get_context(method).Process(target=use, args=handles)
+                    child.start()
+                    child.join()
+            assert pickle.loads(pickle.dumps(handles[2])).echo.call_one(7).get() == 7
+    """
+    first = run(case, body)
+    assert first.count("belongs to another program") == first.count("after os.fork()") == 10, first
+    assert run(case, body).count("belongs to another program") == 10

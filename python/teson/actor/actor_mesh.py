@@ -41,13 +41,21 @@ class ActorMesh(Mesh):
     _actor: int
     _procs: tuple[int, ...]
     _endpoints: tuple[str, ...]
+    _program: int = services.program_field()
 
     def __post_init__(self) -> None:
         for name in YIELDING.intersection(self._endpoints):
             vars(self)[name] = Endpoint(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return ActorMesh, (self._region, self._name, self._actor, self._procs, self._endpoints)
+        return ActorMesh, (
+            self._region,
+            self._name,
+            self._actor,
+            self._procs,
+            self._endpoints,
+            self._program,
+        )
 
     def __getattr__(self, name: str) -> Endpoint[..., Any]:
         if name.startswith("__") or "_endpoints" not in vars(self):
@@ -66,6 +74,7 @@ class ActorMesh(Mesh):
 
     def stop(self, reason: str = "") -> Future[None]:
         """Ends the actors after the messages sent so far, and then all that they have spawned."""
+        services.check_program(self._program, self)
         procs = [self._procs[rank] for rank in self._region.ranks()]
         return agents(procs).stop_actor._call_survivors(self._actor)
 
@@ -79,6 +88,7 @@ class Endpoint(Explained, Generic[P, R]):
     def __init__(self, mesh: ActorMesh, name: str) -> None:
         self._name = f"{mesh._name}.{name}"
         self._origin = mesh, name
+        self._program = mesh._program
         self._whole = Region.whole(mesh.sizes)
         self._procs = [mesh._procs[rank] for rank in mesh._region.ranks()]
         self._address = mesh._actor, len(BUILT_IN) + mesh._endpoints.index(name)
@@ -111,8 +121,7 @@ class Endpoint(Explained, Generic[P, R]):
 
     def broadcast(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Sends to all ranks without a reply. An exception in the endpoint ends its actor."""
-        if services.is_forked:
-            raise services.fork_error()
+        services.check_program(self._program, self._name)
         if error := native.cast(self._target, *encode_call(self._name, self._part, args, kwargs)):
             raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
 
@@ -134,8 +143,7 @@ class Endpoint(Explained, Generic[P, R]):
         raise TypeError(f"say how to send it: {self._name}.call(…), .call_one(…) or .broadcast(…)")
 
     def _send(self, target: object, size: int, args: Any, kwargs: Any) -> Replies:
-        if services.is_forked:
-            raise services.fork_error()
+        services.check_program(self._program, self._name)
         message = encode_call(self._name, self._part, args, kwargs)
         return Replies(native.call(target, *message), self._name, size)
 

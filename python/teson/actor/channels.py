@@ -72,6 +72,8 @@ class PortReceiver(Generic[R]):
         self._inbox = _Inbox()
 
     def recv(self) -> Future[R]:
+        if services.is_forked:
+            raise services.fork_error()
         return _Receipt(self)
 
 

@@ -74,7 +74,12 @@ class Controller(Actor):
         candidates = itertools.chain([name], (f"{name}-{n}" for n in itertools.count(2)))
         name = next(each for each in candidates if each not in self._meshes.values())
         sizes = {**hosts.sizes, **per_host}
-        program = {"argv": sys.argv, "path": sys.path, "cwd": os.getcwd()}
+        program = {
+            "argv": sys.argv,
+            "path": sys.path,
+            "cwd": os.getcwd(),
+            "id": services.program_id,
+        }
         own = {"TESON_ACTOR_PROGRAM": json.dumps(program, default=str)}
         started = native.control(
             "spawn_procs",

@@ -23,6 +23,7 @@ class Port(Generic[R]):
 
     _proc: int
     _key: int
+    _program: int = services.program_field()
 
     def send(self, obj: R) -> None:
         """Copies the value, and does not wait. Values from one thread arrive in order."""
@@ -33,6 +34,7 @@ class Port(Generic[R]):
         self._post(dataclasses.replace(Raised.of(obj, "the sender"), is_wrapped=False))
 
     def _post(self, value: object) -> None:
+        services.check_program(self._program, "this Port")
         data = message.dumps(value)
         if self._proc == services.own_proc:
             _deliver(self._key, data)

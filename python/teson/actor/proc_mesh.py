@@ -31,6 +31,7 @@ class ProcMesh(Mesh):
     """Processes. They run until they are stopped, or the actor that spawned them ends."""
 
     _procs: tuple[int, ...]
+    _program: int = services.program_field()
 
     def spawn(self, name: str, cls: type[A], /, *args: object, **kwargs: object) -> A:
         """Starts `cls(*args, **kwargs)` in each process, and does not wait for the constructors.
@@ -58,7 +59,7 @@ class ProcMesh(Mesh):
         """Ends the processes. Their actors get five seconds for the messages that they have."""
         if len(self) != len(self._procs):
             raise ValueError("a slice cannot be stopped; stop the mesh that spawn_procs returned")
-        return controller().stop_procs.call_one(self._procs)
+        return controller().stop_procs.call_one(self._selected())
 
     @property
     def initialized(self) -> Future[bool]:
@@ -76,6 +77,7 @@ class ProcMesh(Mesh):
         await self.stop()
 
     def _selected(self) -> tuple[int, ...]:
+        services.check_program(self._program, self)
         return tuple(self._procs[rank] for rank in self._region.ranks())
 
 
@@ -97,6 +99,7 @@ class HostMesh(Mesh):
     """Machines: some of the cluster's, or the one of the proc `_beside`."""
 
     _beside: int | None
+    _program: int = services.program_field()
 
     @property
     def initialized(self) -> Future[bool]:
@@ -118,6 +121,7 @@ class HostMesh(Mesh):
         `name` labels their output and logs, and `env` adds environment variables. `bootstrap`
         runs in each process before any actor. If a host is lost, this waits for a spare.
         """
+        services.check_program(self._program, self)
         if proc_bind:
             raise missing("spawn_procs", "proc_bind", TypeError)
         name = "procs" if name is None else name

@@ -136,6 +136,7 @@ def _start() -> None:
         if not _is_started:
             message.dumps(())  # Without cloudpickle, this fails before anything has started.
             script.capture()
+            services.program_id = secrets.randbits(63)
             path = script.main_path()
             options = json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}"))
             native.init(hosting.handle, hosting.destroy, _failed)
@@ -154,6 +155,7 @@ def serve() -> None:
     faulthandler.enable(all_threads=False)
     program = json.loads(os.environ.pop("TESON_ACTOR_PROGRAM"))
     sys.argv, sys.path = program["argv"], program["path"]
+    services.program_id = program["id"]
     try:
         os.chdir(program["cwd"])
     except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import sys
 
 MAIN_PROC = 0
@@ -27,11 +28,32 @@ ENDPOINTS: dict[int, tuple[str, ...]] = {
 # process.py sets these.
 own_proc = MAIN_PROC
 is_forked = False
+# A random number that all processes of one program share.
+program_id = 0
 
 
 def warn(line: str) -> None:
     with contextlib.suppress(AttributeError, OSError, ValueError):
         sys.stderr.write(f"teson: {line}\n")
+
+
+def program_field() -> int:
+    """Declares the field in which a dataclass remembers the program that made it."""
+    return dataclasses.field(default_factory=lambda: program_id, repr=False)
+
+
+def check_program(made_in: int, handle: object) -> None:
+    """Every program numbers its procs alike, so a foreign handle would reach the wrong ones.
+
+    The check comes at use, since an object that merely holds a handle may be saved and loaded.
+    """
+    if is_forked:
+        raise fork_error()
+    if made_in != program_id:
+        raise RuntimeError(
+            f"{handle} belongs to another program, such as an earlier run or the parent of this "
+            "process; create it again here, or use spawn_procs instead of multiprocessing"
+        )
 
 
 def fork_error() -> RuntimeError:

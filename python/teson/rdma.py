@@ -61,6 +61,7 @@ class RDMABuffer:
         self._key = next(_keys)
         _regions[self._key] = _as_bytes(data)
         self._size = len(_regions[self._key])
+        self._float_type = _float_type(data)
 
     def size(self) -> int:
         """Returns the size in bytes."""
@@ -77,6 +78,14 @@ class RDMABuffer:
     def drop(self) -> Future[None]:
         """Releases the memory. Later transfers fail."""
         return self._agent().apply.call_one(_drop, self._key)
+
+    def _check_type(self, data: Any) -> None:
+        found = _float_type(data)
+        if found and self._float_type and found != self._float_type:
+            raise TypeError(
+                f"the RDMABuffer holds {self._float_type}, not {found}, and a transfer does not "
+                "convert; use the same dtype at both ends"
+            )
 
     def _agent(self) -> ActorMesh:
         services.check_program(self._program, "this RDMABuffer")
@@ -117,12 +126,14 @@ class RDMAAction:
 
     def read_remote(self, dst: Any, src: RDMABuffer) -> RDMAAction:
         region = _as_bytes(dst)
+        src._check_type(dst)
         _check_fits(src.size(), len(region))
         self._steps.append((src._read, region))
         return self
 
     def write_remote(self, dst: RDMABuffer, src: Any) -> RDMAAction:
         region = _as_bytes(src)
+        dst._check_type(src)
         _check_fits(len(region), dst.size())
         self._steps.append((dst._write, region))
         return self
@@ -190,6 +201,12 @@ def _as_bytes(data: Any) -> Any:
 
         return data.detach().view(-1).view(torch.uint8)
     raise ValueError("expected contiguous memory; use .contiguous(), or .to_local() of a DTensor")
+
+
+def _float_type(data: Any) -> str | None:
+    """Integer types do not count, since programs use them to view raw bytes."""
+    name = str(getattr(data, "dtype", "")).removeprefix("torch.")
+    return name if "float" in name else None
 
 
 def _check_fits(source: int, destination: int) -> None:

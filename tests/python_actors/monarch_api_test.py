@@ -232,3 +232,24 @@ def test_a_read_that_overlaps_an_update_is_reported(capsys, monkeypatch):
 )
 def test_what_is_not_provided_names_its_alternative(line, alternative):
     raised(Exception, lambda: exec(line), "does not provide", alternative)
+
+
+def test_a_buffer_refuses_another_floating_point_type():
+    buffer = rdma.RDMABuffer(numpy.ones(4, "float16"))
+    raised(TypeError, lambda: buffer.read_into(numpy.zeros(4, "float32")), "float16, not float32")
+    raised(TypeError, lambda: buffer.write_from(numpy.zeros(1)), "float16, not float64")
+    raw = numpy.zeros(8, "uint8")
+    buffer.read_into(raw).get(LONG)
+    assert raw.view("float16").tolist() == [1] * 4
+
+
+def test_a_channel_that_is_never_empty_lets_other_tasks_run():
+    async def consume():
+        port, receiver = Channel.open()
+        other = asyncio.create_task(asyncio.sleep(0))
+        for value in range(10):
+            port.send(value)
+            assert await receiver.recv() == value
+        assert other.done()
+
+    asyncio.run(consume())

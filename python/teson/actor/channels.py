@@ -53,6 +53,7 @@ class _Receipt(Future[R]):
 
     def __await__(self) -> Generator[Any, None, R]:
         inbox = self._receiver._inbox
+        yield  # Other tasks get a turn, even if the senders never pause.
         while not self._data:
             waiter: concurrent.futures.Future[None] = concurrent.futures.Future()
             inbox.waiters.append(waiter)

@@ -205,3 +205,52 @@ def test_handles_of_another_program_can_be_loaded_but_not_used(case):
     first = run(case, body)
     assert first.count("belongs to another program") == first.count("after os.fork()") == 10, first
     assert run(case, body).count("belongs to another program") == 10
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+def test_patched_classes_and_functions_arrive_patched(case, guard):
+    body = f"""
+        import functools
+        class Reward:
+            __bonus = 1
+            @classmethod
+            def configure(cls): cls.__bonus = 2
+            def bonus(self): return self.__bonus
+            @staticmethod
+            def score(): return 1
+            def __call__(self): return 1
+            def length(self): return 1
+        def penalty(weight=1): return weight, penalty.scale
+        penalty.scale = 1
+        def doubled(method): return functools.wraps(method)(lambda self: 2 * method(self))
+        def read(reward):
+            return reward.bonus(), reward.score(), reward(), reward.length(), *penalty()
+
+        if {GUARDS[guard]}:
+            Reward.configure()
+            Reward.score = staticmethod(lambda: 2)
+            Reward.__call__ = lambda self: 2
+            Reward.length = doubled(Reward.length)
+            penalty.__defaults__ = (2,)
+            penalty.scale = 2
+            probe = this_host().spawn_procs().spawn("probe", Probe)
+            print(probe.run.call_one(read, Reward()).get())
+    """
+    assert run(case, body).splitlines()[0] == "(2, 2, 2, 2, 2, 2)"
+
+
+def test_an_actor_is_told_that_its_children_lack_its_settings(case):
+    body = """
+        TEMPERATURE, TOP_K = 1.0, 5
+        class Sampler(Actor):
+            def settings(self): return TEMPERATURE, TOP_K
+        def supervise():
+            global TEMPERATURE
+            TEMPERATURE = 0.2
+            this_host().spawn_procs().spawn("sampler", Sampler)
+        if __name__ == "__main__":
+            TOP_K = 50
+            this_host().spawn_procs().spawn("probe", Probe).run.call_one(supervise).get()
+    """
+    text = run(case, body)
+    assert "Sampler gets the main program's TEMPERATURE" in text and "TOP_K" not in text, text

@@ -47,6 +47,8 @@ class ProcMesh(Mesh):
             raise TypeError(f"meshes have their own {taken[0]!r}; rename it in {cls.__name__}")
         arguments = message.dumps((b"", (cls, *args), kwargs), f"{cls.__name__} with its arguments")
         procs = self._selected()
+        if services.own_proc != services.MAIN_PROC and procs != (services.own_proc,):
+            message.warn_of_own_settings(cls)
         unnumbered = ActorMesh(Region.whole(self.sizes), name, 0, procs, endpoints)
         mesh = result_of(controller().register.call_one(unnumbered, _caller()))
         # Once all mailboxes exist, no message can overtake the spawn, whatever route it takes.

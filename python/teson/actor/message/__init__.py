@@ -53,6 +53,10 @@ def dumps_by_value(value: object, subject: str) -> bytes:
     return to_bytes(*_pickle(_picklers().pickling.Pickler(), value, subject))
 
 
+def warn_of_own_settings(cls: type) -> None:
+    _picklers().warn_of_own_settings(cls)
+
+
 def _pickle(pickler: Any, value: object, subject: str) -> Message:
     try:
         return cast(Message, pickler.encode(value))

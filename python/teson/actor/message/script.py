@@ -45,6 +45,7 @@ class Outline(NamedTuple):
     uses: dict[str, set[str]]  # for each name that an import binds: the names its statements use
     rebound: set[str]  # bound under the guard, or by a function
     assigned: set[str]  # bound at the top level, other than by importing them
+    patched: set[str]  # attributes such as Model.forward, bound under the guard or by a function
 
 
 program = Program({})
@@ -132,6 +133,15 @@ def find(path: str) -> Any:
     return found
 
 
+def stored_at(path: str) -> Any:
+    """Works like `find`, but a static method or class method keeps its decorator."""
+    if "." not in path:
+        return namespace().get(path, MISSING)
+    parent, _, name = path.rpartition(".")
+    owner = find(parent)
+    return vars(owner).get(name, MISSING) if isinstance(owner, type) else find(path)
+
+
 def name_of(value: object) -> str | None:
     """Returns the path at which `find` has this class or function, if there is one."""
     if not callable(value) or getattr(value, "__module__", None) not in MODULE_NAMES:
@@ -143,7 +153,8 @@ def name_of(value: object) -> str | None:
 def is_imported(path: str) -> bool:
     """Returns whether importing the script binds this path, and nothing else in the script does."""
     name = path.partition(".")[0]
-    return name in outline().uses and name not in outline().rebound
+    text = outline()
+    return name in text.uses and name not in text.rebound and path not in text.patched
 
 
 def ensure_imported() -> None:
@@ -177,7 +188,7 @@ def outline() -> Outline:
 
 @functools.cache
 def _outline_of(source: bytes) -> Outline:
-    found = Outline({}, set(), set())
+    found = Outline({}, set(), set(), set())
     for statement in ast.parse(source).body:
         code = compile(ast.Module([statement], []), program.path, "exec")
         stored = _operands([code], "STORE_NAME", "STORE_GLOBAL")
@@ -185,6 +196,12 @@ def _outline_of(source: bytes) -> Outline:
         found.rebound.update(
             stored if _is_guard(statement) else (), _operands(codes, "STORE_GLOBAL")
         )
+        if _is_guard(statement) or len(codes) > 1:
+            found.patched.update(
+                ast.unparse(node)
+                for node in ast.walk(statement)
+                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+            )
         if not _is_guard(statement):
             used = _operands(codes, "LOAD_NAME", "LOAD_GLOBAL", "STORE_GLOBAL")
             if not _operands([code], "IMPORT_FROM"):

@@ -129,6 +129,7 @@ def _pickle(path: str, value: object) -> _Pickled:
 
 def _members(path: str, definition: object) -> Iterator[str]:
     """Yields the paths within a class or function that the program may have changed."""
+    yield from (each for each in script.outline().patched if each.rpartition(".")[0] == path)
     if isinstance(definition, types.FunctionType):
         defaults = [*(definition.__defaults__ or ()), *(definition.__kwdefaults__ or {}).values()]
         # A default may be the very object that a global names.
@@ -137,12 +138,13 @@ def _members(path: str, definition: object) -> Iterator[str]:
             yield from (f"{path}.__defaults__", f"{path}.__kwdefaults__")
     elif isinstance(definition, type) and not issubclass(definition, enum.Enum):
         text = script.program.sources.get(script.program.path, b"")
+        private_prefix = f"_{definition.__name__.lstrip('_')}__"
         for name, value in vars(definition).items():
             member = f"{path}.{name}"
             is_function = isinstance(value, types.FunctionType)
             if is_function and value.__qualname__ == member:
                 yield from _members(member, value)
-            elif name.startswith("__") or name.encode() not in text:
+            elif name.startswith("__") or name.removeprefix(private_prefix).encode() not in text:
                 continue  # This is the bookkeeping of Python or of a library.
             elif is_function or not hasattr(type(value), "__get__"):
                 yield member
@@ -198,7 +200,9 @@ def _record(examined: dict[str, _Pickled]) -> None:
             known = _globals.get(path)
             if not known or (known.digest, known.reaches) != (digest, reaches):
                 if digest and not data:
-                    data = _GlobalPickler().to_bytes({each: script.find(each) for each in group})
+                    data = _GlobalPickler().to_bytes(
+                        {each: script.stored_at(each) for each in group}
+                    )
                 _globals[path] = _Global(next(_versions), digest, reaches, data)
                 _packed.clear()
 
@@ -213,7 +217,7 @@ def _pack(name: str) -> tuple[int, bytes]:
     for path in paths:
         reaches = _globals[path].reaches if path in _globals else set()
         if is_main:
-            value = script.find(path)
+            value = script.stored_at(path)
             if path not in _globals or not _is_settled(path, value):
                 examined[path] = _examine(path, value)
                 reaches = examined[path].reaches
@@ -224,6 +228,15 @@ def _pack(name: str) -> tuple[int, bytes]:
         version = max((each.version for each in reached.values()), default=0)
         _packed[name] = version, pickle.dumps(reached, pickling.PROTOCOL)
     return _packed[name]
+
+
+def warn_of_own_settings(cls: type) -> None:
+    """Names the settings of `cls` that an actor has changed here, since they do not travel."""
+    if name := script.name_of(cls):
+        with script.loading:
+            for path, sent in pickle.loads(_pack(name)[1]).items():
+                if isinstance(script.stored_at(path), _SCALARS) and _differs(path, sent):
+                    warn(f"{name} gets the main program's {path}; pass this proc's as an argument")
 
 
 def _definition(name: str, version: int, packed: bytes, problem: str) -> object:
@@ -269,7 +282,7 @@ def _may_be_per_proc(value: object) -> bool:
 
 def _differs(path: str, wanted: _Global) -> bool:
     """An equal value stays in place, since other objects of the import may refer to it."""
-    if wanted.digest and (value := script.find(path)) is not script.MISSING:
+    if wanted.digest and (value := script.stored_at(path)) is not script.MISSING:
         with contextlib.suppress(Exception):
             return _pickle(path, value).digest != wanted.digest
     return bool(wanted.digest)

@@ -131,7 +131,8 @@ def test_an_altered_pickle_is_never_loaded(case, job):
         probe = cluster_hosts().spawn_procs(env=env).spawn("probe", Probe)
         probe.echo.broadcast(Folder("genuine"))
         in_reply = probe.run.call(lambda: Folder("GENUINE".lower()))
-        for call in probe.echo.call(Folder("genuine")), in_reply:
+        large = probe.echo.call([Folder("genuine"), bytes(1 << 20)])
+        for call in probe.echo.call(Folder("genuine")), in_reply, large:
             try:
                 call.get()
             except SupervisionError as error:
@@ -141,7 +142,7 @@ def test_an_altered_pickle_is_never_loaded(case, job):
     job.start(body, "--nodes=1")
     job.join("a")
     text = finish(case, job.run)
-    assert len(re.findall("refused: .* failed authentication", text)) == 2, text
+    assert len(re.findall("refused: .* failed authentication", text)) == 3, text
     assert {"genuine", "altered", "untouched"} & set(os.listdir(case.folder)) == {"untouched"}
 
 

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cstring>
 #include <memory>
+#include <optional>
+#include <utility>
 
 #include <openssl/evp.h>
 
@@ -20,37 +22,45 @@ struct Seal {
   unsigned char nonce[12];
   std::byte tag[16];
 };
+static_assert(sizeof(Seal) == MessageKey::seal_bytes);
 
-/// Computes the tag of `seal` from its nonce. `on_part` gets exactly the bytes that the tag covers.
-template <typename OnPart>
-void compute_tag(Seal& seal, const std::byte* key, MessageKey::Destination to,
-                 std::span<const MessageKey::Bytes> pieces, OnPart on_part) {
-  // Looking up the cipher takes longer than a small message does, so each thread does it once.
-  thread_local const auto gmac = [] {
-    std::shared_ptr<EVP_CIPHER_CTX> made(EVP_CIPHER_CTX_new(), EVP_CIPHER_CTX_free);
-    TESON_CHECK(EVP_EncryptInit_ex(made.get(), EVP_aes_256_gcm(), nullptr, nullptr, nullptr) == 1);
-    return made;
-  }();
-  TESON_CHECK(EVP_EncryptInit_ex(gmac.get(), nullptr, nullptr,
-                                 reinterpret_cast<const unsigned char*>(key), seal.nonce) == 1);
-  int length = 0;
-  unsigned char part[sealed_part_bytes];
-  const auto add = [&](const void* data, std::size_t size) {
-    std::memcpy(part, data, size);
-    TESON_CHECK(EVP_EncryptUpdate(gmac.get(), nullptr, &length, part, static_cast<int>(size)) == 1);
-  };
-  add(&to, sizeof(to));
-  for (const MessageKey::Bytes piece : pieces) {
-    for (std::size_t at = 0; at < piece.size(); at += sizeof(part)) {
-      const std::size_t size = std::min(sizeof(part), piece.size() - at);
-      add(&piece[at], size);
-      on_part(part, size);
+/// Computes one tag. A thread has one at a time.
+class Gmac {
+ public:
+  using Key = std::array<std::byte, 32>;
+
+  Gmac(const Key& key, const Seal& seal, MessageKey::Destination to) {
+    // Setting up the cipher takes longer than a small message does, so each thread keeps it.
+    thread_local const std::shared_ptr<EVP_CIPHER_CTX> kept(EVP_CIPHER_CTX_new(),
+                                                            EVP_CIPHER_CTX_free);
+    thread_local std::optional<Key> kept_key;
+    cipher_ = kept.get();
+    if (std::exchange(kept_key, key) != key) {
+      TESON_CHECK(EVP_EncryptInit_ex(cipher_, EVP_aes_256_gcm(), nullptr,
+                                     reinterpret_cast<const unsigned char*>(key.data()),
+                                     nullptr) == 1);
     }
+    TESON_CHECK(EVP_EncryptInit_ex(cipher_, nullptr, nullptr, nullptr, seal.nonce) == 1);
+    add(&to, sizeof(to));
   }
-  TESON_CHECK(EVP_EncryptFinal_ex(gmac.get(), part, &length) == 1);
-  TESON_CHECK(EVP_CIPHER_CTX_ctrl(gmac.get(), EVP_CTRL_GCM_GET_TAG, sizeof(seal.tag), seal.tag) ==
-              1);
-}
+
+  void add(const void* data, std::size_t size) {
+    int length = 0;
+    TESON_CHECK(EVP_EncryptUpdate(cipher_, nullptr, &length,
+                                  static_cast<const unsigned char*>(data),
+                                  static_cast<int>(size)) == 1);
+  }
+
+  void finish(Seal& seal) {
+    int length = 0;
+    TESON_CHECK(EVP_EncryptFinal_ex(cipher_, nullptr, &length) == 1);
+    TESON_CHECK(EVP_CIPHER_CTX_ctrl(cipher_, EVP_CTRL_GCM_GET_TAG, sizeof(seal.tag), seal.tag) ==
+                1);
+  }
+
+ private:
+  EVP_CIPHER_CTX* cipher_;
+};
 
 }  // namespace
 
@@ -64,15 +74,23 @@ void MessageKey::seal(net::PayloadWriter& writer, Destination to, std::span<cons
   for (const Bytes piece : pieces)
     bytes += piece.size();
   writer.reserve(bytes);
-  const auto append = [&](const void* data, std::size_t size) {
-    writer.append(static_cast<const char*>(data), size);
-  };
   Seal made{};
   const std::uint64_t count = next_nonce_++;
   std::memcpy(made.nonce, &nonce_prefix_, sizeof(nonce_prefix_));
   std::memcpy(&made.nonce[sizeof(nonce_prefix_)], &count, sizeof(count));
-  compute_tag(made, key_.data(), to, pieces, append);
-  append(&made, sizeof(made));
+  Gmac gmac(key_, made, to);
+  for (const Bytes piece : pieces) {
+    for (std::size_t at = 0; at < piece.size(); at += sealed_part_bytes) {
+      const std::size_t size = std::min(sealed_part_bytes, piece.size() - at);
+      // The tag covers a copy, since the piece may change meanwhile.
+      char part[sealed_part_bytes];
+      std::memcpy(part, &piece[at], size);
+      gmac.add(part, size);
+      writer.append(part, size);
+    }
+  }
+  gmac.finish(made);
+  writer.append(reinterpret_cast<const char*>(&made), sizeof(made));
 }
 
 Result<MessageKey::Bytes> MessageKey::open(Destination to, Bytes sealed) const {
@@ -80,7 +98,10 @@ Result<MessageKey::Bytes> MessageKey::open(Destination to, Bytes sealed) const {
     const Bytes message = sealed.first(sealed.size() - sizeof(Seal));
     Seal expected{};
     std::memcpy(expected.nonce, &sealed[message.size()], sizeof(expected.nonce));
-    compute_tag(expected, key_.data(), to, {&message, 1}, [](const void*, std::size_t) {});
+    Gmac gmac(key_, expected, to);
+    for (std::size_t at = 0; at < message.size(); at += sealed_part_bytes)
+      gmac.add(&message[at], std::min(sealed_part_bytes, message.size() - at));
+    gmac.finish(expected);
     if (equal_constant_time(expected.tag, sealed.last(sizeof(expected.tag)))) return message;
   }
   return fail(ErrorKind::invalid,

@@ -15,7 +15,7 @@ from .errors import ActorError, SupervisionError
 from .future import Failed, Future, Replies, in_thread
 from .message import encode_call
 from .shape import Mesh, Region, ValueMesh
-from .unsupported import Explained
+from .unsupported import missing
 
 if sys.version_info >= (3, 10):
     from typing import ParamSpec
@@ -82,7 +82,7 @@ class ActorMesh(Mesh):
         return f"ActorMesh({self._name!r}, {self.sizes})"
 
 
-class Endpoint(Explained, Generic[P, R]):
+class Endpoint(Generic[P, R]):
     """One endpoint of a mesh. Arguments are copied before a method of this class returns."""
 
     def __init__(self, mesh: ActorMesh, name: str) -> None:
@@ -94,6 +94,7 @@ class Endpoint(Explained, Generic[P, R]):
         self._address = mesh._actor, len(BUILT_IN) + mesh._endpoints.index(name)
         self._target = native.target(self._procs, *self._address)
         self._part = pickle.dumps(tuple(mesh._region))
+        self._empty_call = encode_call(self._name, self._part, (), {})
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[ValueMesh[R]]:
         """Calls all ranks. It fails as soon as one does, since the others may wait for that one."""
@@ -125,6 +126,10 @@ class Endpoint(Explained, Generic[P, R]):
         if error := native.cast(self._target, *encode_call(self._name, self._part, args, kwargs)):
             raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
 
+    def rref(self, /, *args: object, **kwargs: object) -> None:
+        """Is not provided. Saying so in `__getattr__` would slow down every call."""
+        raise missing("Endpoint", "rref")
+
     def __reduce__(self) -> tuple[Any, ...]:
         return Endpoint, self._origin
 
@@ -144,7 +149,11 @@ class Endpoint(Explained, Generic[P, R]):
 
     def _send(self, target: object, size: int, args: Any, kwargs: Any) -> Replies:
         services.check_program(self._program, self._name)
-        message = encode_call(self._name, self._part, args, kwargs)
+        message = (
+            encode_call(self._name, self._part, args, kwargs)
+            if args or kwargs
+            else self._empty_call
+        )
         return Replies(native.call(target, *message), self._name, size)
 
     def _by_rank(self, arrived: list[tuple[int, R]]) -> ValueMesh[R]:

@@ -1,21 +1,25 @@
 """Encodes the messages of actors, which are pickles.
 
-The runtime authenticates every message before `decode` sees it (teson/actor/dynamic.h). Nothing
+The runtime authenticates a message before `decode` sees it (teson/actor/dynamic.h). Nothing
 that is stored, or that training sends, passes through here.
 """
 
 from __future__ import annotations
 
+import collections
 import functools
 import pickle
 from typing import Any, cast
 
 from ..arrays import Message, to_bytes
 
+# Scalars need no cloudpickle.
 _SCALARS = frozenset({type(None), bool, int, float, str})
-# Scalars need neither cloudpickle nor imports. Their protocol, in the second byte, says so.
-_SCALAR_PROTOCOL = 4
-_SCALAR_HEAD = pickle.PROTO + bytes([_SCALAR_PROTOCOL])
+_NONE = pickle.dumps(None)
+# Making a pickler takes longer than a small message does.
+_idle_picklers: collections.deque[Any] = collections.deque(maxlen=8)
+_SMALL_BYTES_MAX = 1024
+_NAMES_GLOBAL = ord(pickle.STACK_GLOBAL)
 
 
 @functools.cache
@@ -28,10 +32,19 @@ def _picklers() -> Any:
 
 def encode(value: object, subject: str = "the result") -> Message:
     """The message may point into the value's tensors. `subject` names the value in a TypeError."""
+    if value is None:
+        return _NONE, len(_NONE)
     if type(value) in _SCALARS:
-        data = pickle.dumps(value, _SCALAR_PROTOCOL)
+        data = pickle.dumps(value)
         return data, len(data)
-    return _pickle(_picklers().MessagePickler(), value, subject)
+    try:
+        pickler = _idle_picklers.pop()
+    except IndexError:
+        pickler = _picklers().MessagePickler()
+    encoded = _pickle(pickler, value, subject)
+    pickler.reset()
+    _idle_picklers.append(pickler)
+    return encoded
 
 
 def encode_call(
@@ -39,7 +52,7 @@ def encode_call(
 ) -> Message:
     """`part` is the encoded Region that is called, or empty for the whole mesh."""
     if _SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
-        data = pickle.dumps((part, args, kwargs), _SCALAR_PROTOCOL)
+        data = pickle.dumps((part, args, kwargs))
         return data, len(data)
     return encode((part, args, kwargs), f"the arguments of {name}")
 
@@ -71,6 +84,11 @@ def _pickle(pickler: Any, value: object, subject: str) -> Message:
 
 
 def decode(data: bytes | memoryview) -> Any:
-    if data[:2] == _SCALAR_HEAD:
-        return pickle.loads(data)
+    if len(data) <= _SMALL_BYTES_MAX:
+        small = bytes(data)
+        if small == _NONE:
+            return None
+        # Without this opcode, a pickle names no function, so it has neither imports nor tensors.
+        if _NAMES_GLOBAL not in small:
+            return pickle.loads(small)
     return _picklers().pickling.load(memoryview(data))

@@ -1,4 +1,4 @@
-"""cloudpickle, with tensors and arrays outside the pickle.
+"""cloudpickle, with large tensors and arrays outside the pickle.
 
 A message without any is a plain pickle. Otherwise it is a zero byte, the number of blocks and the
 size of each as little-endian 64-bit words, the blocks, and then the pickle.
@@ -21,12 +21,14 @@ import cloudpickle
 from .. import arrays
 
 PROTOCOL = 5
+# Up to this size, copying elements into the pickle is faster than a block.
+_INLINE_BYTES_MAX = 4096
 # For each class that has travelled by value: whether this process defined it.
 _is_own: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Encodes one value."""
+    """Encodes one value, and another after `reset`."""
 
     def __init__(self) -> None:
         # The callbacks do not refer to `self`, since a cycle would keep large tensors alive.
@@ -48,17 +50,23 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         head = struct.pack(f"<x{1 + len(sizes)}Q", len(sizes), *sizes)
         return arrays.gather([head, *self._blocks.values(), *map(arrays.from_bytes, frames)])
 
+    def reset(self) -> None:
+        self.memo: Any = {}  # clear_memo() would keep the table of the largest message.
+        self.globals_ref.clear()
+        self._frames.clear()
+        self._blocks.clear()
+
     def reducer_override(self, value: Any) -> Any:
         cls: Any = type(value)
         # Another thread may be halfway through importing a library, so the type is asked first.
         if cls.__module__ == "torch" and cls is sys.modules["torch"].Tensor:
             if arrays.is_dense(value) and not value.is_meta:
                 arguments, block = arrays.from_tensor(value.cpu())
-                return arrays.to_tensor, (block, *arguments)
+                return arrays.to_tensor, (_inline_if_small(block), *arguments)
         elif cls.__module__ == "numpy" and cls is sys.modules["numpy"].ndarray:
             if arrays.NUMPY_DTYPE.fullmatch(value.dtype.str):
                 arguments, block = arrays.from_array(value)
-                return arrays.to_array, (block, *arguments)
+                return arrays.to_array, (_inline_if_small(block), *arguments)
         elif value is os.environ:
             # After `from os import environ`, code means its own process. A copy would hold secrets.
             return getattr, (os, "environ")
@@ -78,6 +86,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             build, arguments, state, _, _, set_state = reduced
             return build, arguments, (set_state, state), None, None, _fill_class
         return reduced
+
+
+def _inline_if_small(block: arrays.Block) -> arrays.Block | bytes:
+    if block.size > _INLINE_BYTES_MAX:
+        return block
+    return bytes(arrays.MEMORY[block.address : block.address + block.size])
 
 
 def _new_exception(cls: type[BaseException], args: tuple[object, ...]) -> BaseException:

@@ -60,7 +60,7 @@ class MessagePickler(pickling.Pickler):
     problem = ""
 
     def reducer_override(self, value: Any) -> Any:
-        if value is _definition:
+        if value is _definition or value is arrays.to_tensor or value is arrays.to_array:
             return NotImplemented  # This only saves the time of the look-ups below.
         name = script.name_of(value)
         if name and (self.problem or (script.program.is_guarded and script.is_imported(name))):
@@ -157,6 +157,8 @@ def _identity(value: object) -> tuple[object, ...]:
 
 def _is_settled(path: str, value: object) -> bool:
     known = _settled.get(path, ())
+    if len(known) == 1:
+        return known[0] is value
     found = _identity(value)
     return len(known) == len(found) and all(map(operator.is_, known, found))
 
@@ -221,7 +223,8 @@ def _pack(name: str) -> tuple[int, bytes]:
             if path not in _globals or not _is_settled(path, value):
                 examined[path] = _examine(path, value)
                 reaches = examined[path].reaches
-        paths += reaches.difference(paths)
+        if reaches:
+            paths += reaches.difference(paths)
     _record(examined)
     if name not in _packed:
         reached = {path: _globals[path] for path in paths if path in _globals}

@@ -15,7 +15,7 @@ from typing import Any, Callable
 import numpy
 
 from teson.actor import Future, arrays, services, this_proc
-from teson.actor.actor_mesh import agents
+from teson.actor.actor_mesh import ActorMesh, agents
 from teson.actor.future import in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.services import warn
@@ -56,10 +56,12 @@ class RDMABuffer:
 
     def __init__(self, data: Any) -> None:
         this_proc()
+        self._program = services.program_id
         self._proc = services.own_proc
         self._key = next(_keys)
         _regions[self._key] = _as_bytes(data)
         self._size = len(_regions[self._key])
+        self._float_type = _float_type(data)
 
     def size(self) -> int:
         """Returns the size in bytes."""
@@ -75,7 +77,19 @@ class RDMABuffer:
 
     def drop(self) -> Future[None]:
         """Releases the memory. Later transfers fail."""
-        return agents([self._proc]).apply.call_one(_drop, self._key)
+        return self._agent().apply.call_one(_drop, self._key)
+
+    def _check_type(self, data: Any) -> None:
+        found = _float_type(data)
+        if found and self._float_type and found != self._float_type:
+            raise TypeError(
+                f"the RDMABuffer holds {self._float_type}, not {found}, and a transfer does not "
+                "convert; use the same dtype at both ends"
+            )
+
+    def _agent(self) -> ActorMesh:
+        services.check_program(self._program, "this RDMABuffer")
+        return agents([self._proc])
 
     def _read(self, into: Any, timeout: float) -> None:
         key = next(_keys)
@@ -94,7 +108,7 @@ class RDMABuffer:
         self._ask(((bool, _Part(source, self._key, start)) for start in starts), timeout)
 
     def _ask(self, requests: Iterable[tuple[object, ...]], timeout: float) -> set[object]:
-        apply = agents([self._proc]).apply
+        apply = self._agent().apply
         waiting: collections.deque[Future[object]] = collections.deque()
         results = set()
         for request in requests:
@@ -112,12 +126,14 @@ class RDMAAction:
 
     def read_remote(self, dst: Any, src: RDMABuffer) -> RDMAAction:
         region = _as_bytes(dst)
+        src._check_type(dst)
         _check_fits(src.size(), len(region))
         self._steps.append((src._read, region))
         return self
 
     def write_remote(self, dst: RDMABuffer, src: Any) -> RDMAAction:
         region = _as_bytes(src)
+        dst._check_type(src)
         _check_fits(len(region), dst.size())
         self._steps.append((dst._write, region))
         return self
@@ -185,6 +201,12 @@ def _as_bytes(data: Any) -> Any:
 
         return data.detach().view(-1).view(torch.uint8)
     raise ValueError("expected contiguous memory; use .contiguous(), or .to_local() of a DTensor")
+
+
+def _float_type(data: Any) -> str | None:
+    """Integer types do not count, since programs use them to view raw bytes."""
+    name = str(getattr(data, "dtype", "")).removeprefix("torch.")
+    return name if "float" in name else None
 
 
 def _check_fits(source: int, destination: int) -> None:

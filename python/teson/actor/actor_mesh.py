@@ -15,7 +15,7 @@ from .errors import ActorError, SupervisionError
 from .future import Failed, Future, Replies, in_thread
 from .message import encode_call
 from .shape import Mesh, Region, ValueMesh
-from .unsupported import Explained
+from .unsupported import missing
 
 if sys.version_info >= (3, 10):
     from typing import ParamSpec
@@ -41,13 +41,21 @@ class ActorMesh(Mesh):
     _actor: int
     _procs: tuple[int, ...]
     _endpoints: tuple[str, ...]
+    _program: int = services.program_field()
 
     def __post_init__(self) -> None:
         for name in YIELDING.intersection(self._endpoints):
             vars(self)[name] = Endpoint(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return ActorMesh, (self._region, self._name, self._actor, self._procs, self._endpoints)
+        return ActorMesh, (
+            self._region,
+            self._name,
+            self._actor,
+            self._procs,
+            self._endpoints,
+            self._program,
+        )
 
     def __getattr__(self, name: str) -> Endpoint[..., Any]:
         if name.startswith("__") or "_endpoints" not in vars(self):
@@ -66,6 +74,7 @@ class ActorMesh(Mesh):
 
     def stop(self, reason: str = "") -> Future[None]:
         """Ends the actors after the messages sent so far, and then all that they have spawned."""
+        services.check_program(self._program, self)
         procs = [self._procs[rank] for rank in self._region.ranks()]
         return agents(procs).stop_actor._call_survivors(self._actor)
 
@@ -73,17 +82,19 @@ class ActorMesh(Mesh):
         return f"ActorMesh({self._name!r}, {self.sizes})"
 
 
-class Endpoint(Explained, Generic[P, R]):
+class Endpoint(Generic[P, R]):
     """One endpoint of a mesh. Arguments are copied before a method of this class returns."""
 
     def __init__(self, mesh: ActorMesh, name: str) -> None:
         self._name = f"{mesh._name}.{name}"
         self._origin = mesh, name
+        self._program = mesh._program
         self._whole = Region.whole(mesh.sizes)
         self._procs = [mesh._procs[rank] for rank in mesh._region.ranks()]
         self._address = mesh._actor, len(BUILT_IN) + mesh._endpoints.index(name)
         self._target = native.target(self._procs, *self._address)
         self._part = pickle.dumps(tuple(mesh._region))
+        self._empty_call = encode_call(self._name, self._part, (), {})
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[ValueMesh[R]]:
         """Calls all ranks. It fails as soon as one does, since the others may wait for that one."""
@@ -111,10 +122,13 @@ class Endpoint(Explained, Generic[P, R]):
 
     def broadcast(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Sends to all ranks without a reply. An exception in the endpoint ends its actor."""
-        if services.is_forked:
-            raise services.fork_error()
+        services.check_program(self._program, self._name)
         if error := native.cast(self._target, *encode_call(self._name, self._part, args, kwargs)):
             raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
+
+    def rref(self, /, *args: object, **kwargs: object) -> None:
+        """Is not provided. Saying so in `__getattr__` would slow down every call."""
+        raise missing("Endpoint", "rref")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Endpoint, self._origin
@@ -134,9 +148,12 @@ class Endpoint(Explained, Generic[P, R]):
         raise TypeError(f"say how to send it: {self._name}.call(…), .call_one(…) or .broadcast(…)")
 
     def _send(self, target: object, size: int, args: Any, kwargs: Any) -> Replies:
-        if services.is_forked:
-            raise services.fork_error()
-        message = encode_call(self._name, self._part, args, kwargs)
+        services.check_program(self._program, self._name)
+        message = (
+            encode_call(self._name, self._part, args, kwargs)
+            if args or kwargs
+            else self._empty_call
+        )
         return Replies(native.call(target, *message), self._name, size)
 
     def _by_rank(self, arrived: list[tuple[int, R]]) -> ValueMesh[R]:

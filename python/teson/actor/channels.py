@@ -53,6 +53,7 @@ class _Receipt(Future[R]):
 
     def __await__(self) -> Generator[Any, None, R]:
         inbox = self._receiver._inbox
+        yield  # Other tasks get a turn, even if the senders never pause.
         while not self._data:
             waiter: concurrent.futures.Future[None] = concurrent.futures.Future()
             inbox.waiters.append(waiter)
@@ -72,6 +73,8 @@ class PortReceiver(Generic[R]):
         self._inbox = _Inbox()
 
     def recv(self) -> Future[R]:
+        if services.is_forked:
+            raise services.fork_error()
         return _Receipt(self)
 
 

@@ -31,6 +31,7 @@ class ProcMesh(Mesh):
     """Processes. They run until they are stopped, or the actor that spawned them ends."""
 
     _procs: tuple[int, ...]
+    _program: int = services.program_field()
 
     def spawn(self, name: str, cls: type[A], /, *args: object, **kwargs: object) -> A:
         """Starts `cls(*args, **kwargs)` in each process, and does not wait for the constructors.
@@ -46,6 +47,8 @@ class ProcMesh(Mesh):
             raise TypeError(f"meshes have their own {taken[0]!r}; rename it in {cls.__name__}")
         arguments = message.dumps((b"", (cls, *args), kwargs), f"{cls.__name__} with its arguments")
         procs = self._selected()
+        if services.own_proc != services.MAIN_PROC and procs != (services.own_proc,):
+            message.warn_of_own_settings(cls)
         unnumbered = ActorMesh(Region.whole(self.sizes), name, 0, procs, endpoints)
         mesh = result_of(controller().register.call_one(unnumbered, _caller()))
         # Once all mailboxes exist, no message can overtake the spawn, whatever route it takes.
@@ -58,7 +61,7 @@ class ProcMesh(Mesh):
         """Ends the processes. Their actors get five seconds for the messages that they have."""
         if len(self) != len(self._procs):
             raise ValueError("a slice cannot be stopped; stop the mesh that spawn_procs returned")
-        return controller().stop_procs.call_one(self._procs)
+        return controller().stop_procs.call_one(self._selected())
 
     @property
     def initialized(self) -> Future[bool]:
@@ -76,6 +79,7 @@ class ProcMesh(Mesh):
         await self.stop()
 
     def _selected(self) -> tuple[int, ...]:
+        services.check_program(self._program, self)
         return tuple(self._procs[rank] for rank in self._region.ranks())
 
 
@@ -97,6 +101,7 @@ class HostMesh(Mesh):
     """Machines: some of the cluster's, or the one of the proc `_beside`."""
 
     _beside: int | None
+    _program: int = services.program_field()
 
     @property
     def initialized(self) -> Future[bool]:
@@ -118,6 +123,7 @@ class HostMesh(Mesh):
         `name` labels their output and logs, and `env` adds environment variables. `bootstrap`
         runs in each process before any actor. If a host is lost, this waits for a spare.
         """
+        services.check_program(self._program, self)
         if proc_bind:
             raise missing("spawn_procs", "proc_bind", TypeError)
         name = "procs" if name is None else name

@@ -19,16 +19,6 @@ constexpr std::uint64_t dynamic_interface = detail::hash_text("dynamic");
 constexpr Duration full_queue_wait_max = std::chrono::seconds(60);
 constexpr Duration full_queue_interval = std::chrono::milliseconds(1);
 
-// Only a buffer that was filled from a socket has room. Any other is the memory of this process or
-// of an authenticated peer on this host, and checking it would cost another pass over a tensor.
-Result<ByteSpan> unseal(const detail::MessageKey& key, detail::MessageKey::Destination to,
-                        ByteSpan sealed, const net::Buffer& arrived) {
-  constexpr std::size_t seal_bytes = detail::MessageKey::seal_bytes;
-  const bool is_from_socket = !const_cast<net::Buffer&>(arrived).room().empty();
-  if (is_from_socket || sealed.size() < seal_bytes) return key.open(to, sealed);
-  return sealed.first(sealed.size() - seal_bytes);
-}
-
 // A stopped actor still shows its names, so those of each class are kept for ever.
 detail::ClassNames intern(std::string class_name, std::vector<std::string> endpoints) {
   using Class = std::pair<std::string, std::vector<std::string>>;
@@ -55,9 +45,8 @@ class DynamicBehaviour final : public detail::Behaviour {
                              fmt::format("expected an endpoint of {}, found number {}",
                                          names_.class_name, endpoint)}};
     }
-    const detail::Envelope& envelope = detail::HandlerFrame::current()->envelope();
-    const std::uint64_t call = envelope.call;
-    const auto message = unseal(*key_, {actor_, endpoint, call}, sealed, envelope.buffer);
+    const std::uint64_t call = detail::HandlerFrame::current()->envelope().call;
+    const auto message = key_->open({actor_, endpoint, call}, sealed);
     if (!message) return {.refused = true, .error = message.error()};
     detail::Handled handled{.deferred = std::make_shared<detail::DeferredReply>()};
     handled.reported = handled.deferred->awaited();
@@ -92,8 +81,8 @@ std::optional<RankReply<ByteSpan>> DynamicCall::next(Instant until) {
   if (!raw || !raw->buffer.text().substr(raw->from).starts_with(success))
     return RankReply<ByteSpan>{*rank, Failure(detail::decode_reply<void>(std::move(raw)).error())};
   last_ = std::move(*raw);
-  return RankReply<ByteSpan>{*rank, unseal(*key_, {.call = pending_->id()},
-                                           last_.bytes().subspan(success.size()), last_.buffer)};
+  return RankReply<ByteSpan>{
+      *rank, key_->open({.call = pending_->id()}, last_.bytes().subspan(success.size()))};
 }
 
 DynamicActors::DynamicActors(System& system, const std::string& secret)

@@ -1,8 +1,8 @@
 #pragma once
 
 // Actors whose classes are known only at run time and whose messages are bytes. Bindings for other
-// languages are built on these. Every message from a socket is authenticated with the job's secret
-// before a handler or a caller sees it.
+// languages are built on these. Every message is authenticated with the job's secret before a
+// handler or a caller sees it.
 
 #include <cstddef>
 #include <cstdint>

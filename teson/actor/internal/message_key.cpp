@@ -22,7 +22,6 @@ struct Seal {
   unsigned char nonce[12];
   std::byte tag[16];
 };
-static_assert(sizeof(Seal) == MessageKey::seal_bytes);
 
 /// Computes one tag. A thread has one at a time.
 class Gmac {

@@ -24,7 +24,6 @@ class MessageKey {
     std::uint64_t endpoint = 0;
     std::uint64_t call = 0;
   };
-  static constexpr std::size_t seal_bytes = 28;
 
   explicit MessageKey(std::string_view job_secret);
 

@@ -241,12 +241,13 @@ def test_patched_classes_and_functions_arrive_patched(case, guard):
 
 def test_an_actor_is_told_that_its_children_lack_its_settings(case):
     body = """
-        TEMPERATURE, TOP_K = 1.0, 5
+        TEMPERATURE, TOP_K, LIMITS, STOPS = 1.0, 5, {"tokens": 1}, set("abcdefgh")
         class Sampler(Actor):
-            def settings(self): return TEMPERATURE, TOP_K
+            def settings(self): return TEMPERATURE, TOP_K, LIMITS, STOPS
         def supervise():
             global TEMPERATURE
             TEMPERATURE = 0.2
+            LIMITS["tokens"] = 2
             this_host().spawn_procs().spawn("sampler", Sampler)
         if __name__ == "__main__":
             TOP_K = 50
@@ -254,3 +255,17 @@ def test_an_actor_is_told_that_its_children_lack_its_settings(case):
     """
     text = run(case, body)
     assert "Sampler gets the main program's TEMPERATURE" in text and "TOP_K" not in text, text
+    assert "main program's LIMITS" in text and "STOPS" not in text, text
+
+
+def test_a_patch_that_cannot_be_sent_is_named(case):
+    body = """
+        class Reward:
+            def __call__(self): return 1
+            def __len__(self): return 1
+        if __name__ == "__main__":
+            setattr(Reward, "__call__", lambda self: 2)
+            this_host().spawn_procs().spawn("probe", Probe).run.call_one(Reward()).get()
+    """
+    text = run(case, body)
+    assert "Reward.__call__ is not sent" in text and "__len__" not in text, text

@@ -37,6 +37,7 @@ class _Global(NamedTuple):
     digest: bytes  # of the value's own pickle; empty if it has none
     reaches: set[str]  # the paths that its code uses
     data: bytes = b""  # a dict by path: the value, and the others that share objects with it
+    methods: frozenset[tuple[str, int]] = frozenset()  # see `_methods_of`
 
 
 class _Pickled(NamedTuple):
@@ -150,6 +151,18 @@ def _members(path: str, definition: object) -> Iterator[str]:
                 yield member
 
 
+def _methods_of(path: str) -> frozenset[tuple[str, int]]:
+    """Returns the name and line of each method of a class that the script's code implements."""
+    cls = script.find(path)
+    found = set()
+    for name, value in vars(cls).items() if isinstance(cls, type) else ():
+        if isinstance(value, (staticmethod, classmethod, property)):
+            value = value.fget if isinstance(value, property) else value.__func__
+        if isinstance(value, types.FunctionType) and value.__globals__ is script.namespace():
+            found.add((name, value.__code__.co_firstlineno))
+    return frozenset(found)
+
+
 def _identity(value: object) -> tuple[object, ...]:
     """Returns the value, and for a class also its attributes."""
     return (value, *vars(value).values()) if isinstance(value, type) else (value,)
@@ -200,12 +213,15 @@ def _record(examined: dict[str, _Pickled]) -> None:
         data = b""
         for path, (digest, reaches, _) in group.items():
             known = _globals.get(path)
-            if not known or (known.digest, known.reaches) != (digest, reaches):
+            methods = _methods_of(path)
+            if not known or known != known._replace(
+                digest=digest, reaches=reaches, methods=methods
+            ):
                 if digest and not data:
                     data = _GlobalPickler().to_bytes(
                         {each: script.stored_at(each) for each in group}
                     )
-                _globals[path] = _Global(next(_versions), digest, reaches, data)
+                _globals[path] = _Global(next(_versions), digest, reaches, data, methods)
                 _packed.clear()
 
 
@@ -238,8 +254,17 @@ def warn_of_own_settings(cls: type) -> None:
     if name := script.name_of(cls):
         with script.loading:
             for path, sent in pickle.loads(_pack(name)[1]).items():
-                if isinstance(script.stored_at(path), _SCALARS) and _differs(path, sent):
+                if _differs(path, sent) and not _equals(path, sent):
                     warn(f"{name} gets the main program's {path}; pass this proc's as an argument")
+
+
+def _equals(path: str, sent: _Global) -> bool:
+    """Equal values may have different pickles, as sets do."""
+    with contextlib.suppress(Exception):
+        copy = pickling.load(memoryview(sent.data))[path]
+        is_alike = not _differs(path, sent._replace(digest=_pickle(path, copy).digest))
+        return is_alike or bool(copy == script.stored_at(path))
+    return False
 
 
 def _definition(name: str, version: int, packed: bytes, problem: str) -> object:
@@ -273,6 +298,9 @@ def _apply(received: dict[str, _Global]) -> None:
             if path not in _globals and script.is_imported(path) and _may_be_per_proc(value):
                 warn(f"importing the script here gave another {path}; actors use the program's")
             script.namespace()[path] = value
+    for path, each in newer.items():  # `_members` cannot see setattr, or an alias of the class.
+        for name in dict(each.methods ^ _methods_of(path)):
+            warn(f"the program's {path}.{name} is not sent; patch it as `{path}.{name} = ...`")
     _globals.update(newer)
     _packed.clear()
 

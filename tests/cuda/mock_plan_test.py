@@ -5,7 +5,7 @@ import signal
 
 import launching
 import pytest
-from harness import TINY
+from harness import TINY, wait_until
 from on_device import mesh, plan
 from on_mock_gpus import environment
 
@@ -34,12 +34,15 @@ JOB = [
 @pytest.mark.parametrize(("accumulation", "budget"), [(1, 80e9), (8, 36e9)])
 def test_the_peak_is_the_planned_one_through_a_kill(case, accumulation, budget):
     sets = [*JOB, f"batch.lanes={4 * accumulation}", f"train.memory_budget={budget}"]
+    (corpus := case.folder / "numbers.txt").write_text(" ".join(map(str, range(100_000))))
+    sets += [f"data.corpus={corpus}"]
     planned = plan(TINY, sets)
     assert (planned["offload_s"] > 0) == (accumulation > 1), planned
     kill = ["kill:replica=1,step=2,phase=reduce"]
     verbose = ["sh", "-c", 'exec "$0" --verbose "$@"']
     run = case.start(sets=sets, env=environment(hollow=1), inject=kill, prefix=verbose)
-    run.wait_step(3, seconds=1800)
+    wait_until(lambda: run.step() >= 3 or run.process.poll(), 600, run.text)
+    assert run.step() >= 3, run.text()
     run.signal_all(signal.SIGKILL)  # A checkpoint would fill the disk.
     logs = "".join(path.read_text() for path in run.folder.glob("logs/*"))
     peak = max(map(int, re.findall(r"peak memory: (\d+)", logs)))

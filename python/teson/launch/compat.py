@@ -52,6 +52,8 @@ TORCH = Dependency(
         "torch.nn:Module": "_apply self._modules self._parameters self._buffers "
         "self._non_persistent_buffers_set self._backward_hooks self._backward_pre_hooks "
         "self._forward_pre_hooks self._forward_hooks",
+        "torch.nn:Embedding": "forward=",
+        "torch.nn:Linear": "forward=",
         "torch.nn:Parameter": "grad=",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
@@ -69,7 +71,8 @@ TORCH_SHARDED = Dependency(
     {
         "torch:Tensor": "_make_wrapper_subclass",
         "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr _storage_Use_Count "
-        "_will_engine_execute_node",
+        "_will_engine_execute_node _nn _len_torch_dispatch_stack _is_tracing "
+        "_are_functorch_transforms_active",
         "torch:UntypedStorage": "_cdata",
         "torch._C:_dynamo.eval_frame": "set_code_exec_strategy _FrameAction _FrameExecStrategy",
         "torch._C._autograd": "_top_saved_tensors_default_hooks",

@@ -18,6 +18,7 @@ from teson.launch.compat import DYNAMO
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.tensor.sharded_compile import call_gathered
 from teson.launch.tensor.sharded_tensor import ShardedTensor
+from teson.launch.tensor.stock_layers import never_compile
 
 from .equal_segments import ReusingBackend, may_reuse
 
@@ -57,11 +58,9 @@ def adapt(is_sharded: bool) -> None:
 
 def _never_trace(cls: type) -> None:
     """Keeps Dynamo out of its methods and their callees, at no cost to other calls."""
-    frames = torch._C._dynamo.eval_frame
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
     for member in vars(cls).values():
-        if code := getattr(getattr(member, "__func__", member), "__code__", None):
-            frames.set_code_exec_strategy(code, skip)
+        if hasattr(function := getattr(member, "__func__", member), "__code__"):
+            never_compile(function)
 
 
 def _trace(original: Any, builder: Any, value: Any) -> Any:

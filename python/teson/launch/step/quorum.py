@@ -197,6 +197,10 @@ class Quorum(Workers):
         self._flush_warnings(self.leads)
         return values
 
+    def rounds_embeddings(self) -> bool:
+        has_begun = self.replayed_step or notes.path_of("workers", per_session=False).exists()
+        return notes.agree("rounds_embeddings", lambda: not has_begun)
+
     def first_count(self) -> int:
         count = int(os.environ.get("TESON_CHECK") or self.count)
         if "lanes=given" in self._process.settings["script.options"]:

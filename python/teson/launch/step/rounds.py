@@ -140,6 +140,10 @@ class Workers:
     def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
         """Before a step: raises Refusal if its gradient does not fit beside the kept `tensors`."""
 
+    def rounds_embeddings(self) -> bool:
+        """Whether a release after 0.4 has begun the run. It is asked before `first_count`."""
+        return True
+
     def first_count(self) -> int:
         """Returns how many workers the run had when it first started, or 1 under `--lanes`."""
         return 1

@@ -39,6 +39,7 @@ class ScriptState:
         # With how many workers the run has begun. A run of 0.2 has 0, and keeps its batch and its
         # guards, which are true everywhere.
         self.first_workers = 1
+        self.rounds_embeddings = True  # A run of 0.4 or before keeps its fp32 activations.
         self._rounds = self._broadcasts = 0
         self._saved: ValueReader | None = None
         self._value: Any = None  # of the innermost loop, at its top
@@ -52,13 +53,12 @@ class ScriptState:
             return
         self.has_joined = True
         saved = self._workers.join(self)
-        self.first_workers = (
-            saved.skeleton.get("workers", 0) if saved else self._workers.first_count()
-        )
         if saved:
             if saved.skeleton["format"] > _FORMAT:
                 raise ValueError("a later release of Tesón has saved this state; use that release")
             self._saved = saved
+            self.first_workers = saved.skeleton.get("workers", 0)
+            self.rounds_embeddings = saved.skeleton.get("rounds_embeddings", False)
             saved.has_other_owners |= saved.skeleton.get("expert_parallel", 1) != self._degree()
             if "slices_matrices" not in saved.skeleton:
                 owners = map(owner_of, self._registry.tensors())
@@ -70,6 +70,8 @@ class ScriptState:
             if self._found:
                 self.surroundings.seek(self._found)
         else:
+            self.rounds_embeddings = self._workers.rounds_embeddings()
+            self.first_workers = self._workers.first_count()
             self._go_live()
 
     def _go_live(self) -> None:
@@ -195,6 +197,7 @@ class ScriptState:
             "broadcasts": self._broadcasts,
             "expert_parallel": self._degree(),
             "slices_matrices": True,
+            "rounds_embeddings": self.rounds_embeddings,
             "value": digest(self._value),
             "random": randomness.get_state(),
             "files": results.checksums() if results else {},

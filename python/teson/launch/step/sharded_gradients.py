@@ -208,7 +208,11 @@ class ShardedGradients(FlatGradients):
                 term = out if out is not None else own if is_spare else self._empty(count)
                 # A worker without an item adds -0.0, which changes no bit.
                 nothing = 0.0 if rank < self._item.ranks else -0.0
-                transfers.reduce(term.fill_(nothing) if own is None else term.copy_(own), owner)
+                if own is None:
+                    term.fill_(nothing)
+                elif own is not term:
+                    term.copy_(own)
+                transfers.reduce(term, owner)
             elif out is not None and not holders:
                 out.zero_()
             elif out is not None:  # Between two workers it travels once, and in its own dtype.

@@ -7,7 +7,7 @@ import gc
 import sys
 import weakref
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Callable
 
 import torch
@@ -15,6 +15,7 @@ import torch
 from teson.launch import Refusal
 from teson.launch.state.model_index import power_iteration_vectors
 from teson.launch.state.values import TensorNames, is_ordinary
+from teson.launch.tensor.plain_weights import plain_weights
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.schedule import Schedule
 from teson.launch.tensor.shard_group import (
@@ -219,8 +220,11 @@ class ParameterSharding:
             self._prefetcher.begin_item(kind, self._model_elements)
             if gradients:
                 gradients.begin_wave(item, self._prefetcher)
+                if self._model_elements <= self._prefetcher.window:  # One window holds it anyway.
+                    self._prefetcher.retain(torch.float32.itemsize * self._prefetcher.window)
+            layers = plain_weights(self._prefetcher) if gradients else nullcontext()
             with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
-                with self.group.running(wave):
+                with self.group.running(wave), layers:
                     result = compute(item) if self.group.rank < item.ranks else b""
             if not (wave.schedule and wave.schedule.is_left):
                 self._may_repeat_items &= is_unchanged()

@@ -28,6 +28,13 @@ class Geometry(NamedTuple):
     def of(tensor: torch.Tensor) -> Geometry:
         return Geometry(tensor.shape, tensor.stride(), tensor.storage_offset(), tensor.dtype)  # type: ignore[arg-type]
 
+    def view_of(self, data: torch.Tensor) -> torch.Tensor:
+        """Returns the tensor, given the bytes of its storage."""
+        shape, strides, offset, dtype = self
+        if rest := data.numel() % dtype.itemsize:  # It views the storage as a wider dtype.
+            data = data[:-rest]
+        return data.view(dtype).as_strided(shape, strides, offset)
+
 
 @functools.lru_cache(_RESULTS_MAX)
 def row_major(shape: torch.Size, dtype: torch.dtype) -> torch.Tensor:

@@ -15,6 +15,10 @@ _ELEMENTS_MIN = 8 << 20
 _FORECASTS_MAX = 1 << 18
 
 
+def _is_backward() -> bool:
+    return torch._C._current_graph_task_id() != -1
+
+
 class WeightPrefetcher:
     """Predicts each read from the two before it. A wrong prediction only costs time.
 
@@ -30,6 +34,7 @@ class WeightPrefetcher:
         self._last: tuple[_Read, _Read] = None, None
         self._held: Gathered = {}
         self._arriving: set[StorageRef] = set()
+        self._released: dict[int, bool] = {}  # by storage: whether its bypass is still to come
         self.window = 0  # in elements
         self._resident: Gathered = {}
         self._room = 0  # for more of these, in bytes
@@ -38,9 +43,13 @@ class WeightPrefetcher:
         """Until `forget`, keeps the first `size` bytes of weights that it gathers."""
         self._room = size - sum(map(len, self._resident.values()))
 
+    def is_retained(self, part: StorageRef) -> bool:
+        return part in self._resident
+
     def begin_item(self, kind: object, model_elements: int) -> None:
         self._next = self._forecasts.setdefault(kind, {})
         self._last = (None, None)
+        self._released = {}
         if len(self._next) > _FORECASTS_MAX:
             self._next.clear()
         if self._window_mb is not None:
@@ -62,14 +71,25 @@ class WeightPrefetcher:
                 part: x for part, x in self._held.items() if part.number != storage.number
             }
 
+    def release_if_large(self, storage: ShardedStorage) -> None:
+        """Frees such a weight after its first use in a forward pass, so that a head makes room for
+        its logits. Unless it is prefetched again, its next read bypasses the windows."""
+        is_first = storage.number not in self._released and not _is_backward()
+        if is_first and storage.elements > self.window:
+            self._released[storage.number] = True
+            self.drop_if_large(storage)
+
     def read(self, part: StorageRef) -> torch.Tensor:
         if part in self._resident:
             return self._resident[part]
-        read = part, torch._C._current_graph_task_id() != -1, torch.is_grad_enabled()
+        read = part, _is_backward(), torch.is_grad_enabled()
         if read != self._last[1]:
             self._next[self._last] = read
             self._last = self._last[1], read
         if part not in self._held:
+            if self._released.get(part.number):
+                self._released[part.number] = False
+                return self._group.fetch([part])[part]
             self._advance()
         if part in self._arriving:
             self._advance()

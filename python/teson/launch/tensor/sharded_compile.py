@@ -31,7 +31,7 @@ def call_gathered(graph: Callable[..., Any], *arguments: Any, frees: bool, compa
         return graph(*arguments)
     with torch.inference_mode(False):  # so that they count their changes
         gathered = {each: _Gather.apply(each) for each in sharded}  # type: ignore[no-untyped-call]
-    origins = {_memory_of(values): each for each, values in gathered.items()}
+    origins = {memory_of(values): each for each, values in gathered.items()}
     before = {each: values.detach().clone() for each, values in gathered.items() if compares}
     with _saving_sharded(origins) if frees else nullcontext():
         result = graph(*(gathered[x] if isinstance(x, ShardedTensor) else x for x in arguments))
@@ -45,17 +45,17 @@ def call_gathered(graph: Callable[..., Any], *arguments: Any, frees: bool, compa
     return result
 
 
-def _memory_of(tensor: torch.Tensor) -> int | None:
+def memory_of(tensor: torch.Tensor) -> int | None:
     is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
     return tensor.untyped_storage().data_ptr() if is_plain else None
 
 
-def _unchanged(saved: tuple[torch.Tensor, int]) -> torch.Tensor:
+def unchanged(saved: tuple[torch.Tensor, int]) -> torch.Tensor:
     """Autograd leaves this check to the hooks."""
     if saved[0]._version != saved[1]:
         raise RuntimeError(
-            "a tensor that the backward pass of a compiled graph needs has been modified by an "
-            "in-place operation; modify a clone()"
+            "a tensor that the backward pass needs has been modified by an in-place operation; "
+            "modify a clone()"
         )
     return saved[0]
 
@@ -64,10 +64,10 @@ def _saving_sharded(origins: dict[int | None, ShardedTensor]) -> Any:
     """Makes autograd save the `origins` of gathered memory. All else goes to the hooks that are
     active, such as those of activation checkpointing."""
     outer: Any = torch._C._autograd._top_saved_tensors_default_hooks(False)
-    pack_other, unpack_other = outer or (lambda each: (each.detach(), each._version), _unchanged)
+    pack_other, unpack_other = outer or (lambda each: (each.detach(), each._version), unchanged)
 
     def pack(tensor: torch.Tensor) -> Any:
-        origin = origins.get(_memory_of(tensor))
+        origin = origins.get(memory_of(tensor))
         return pack_other(tensor) if origin is None else origin.laid_out_like(tensor)
 
     def unpack(saved: Any) -> Any:

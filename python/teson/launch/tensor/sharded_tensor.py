@@ -58,6 +58,7 @@ class ShardedTensor(torch.Tensor):
     backing: ShardedStorage
     _cast: _Cast | None
     _geometry: Geometry  # It is faster to read than torch's properties.
+    _is_param = False  # torch sets it on a parameter.
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
@@ -123,10 +124,7 @@ class ShardedTensor(torch.Tensor):
 
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
-        shape, strides, offset, dtype = self._geometry
-        if rest := data.numel() % dtype.itemsize:  # It views the storage as a wider dtype.
-            data = data[:-rest]
-        return data.view(dtype).as_strided(shape, strides, offset)
+        return self._geometry.view_of(data)
 
     def laid_out_like(self, like: torch.Tensor) -> ShardedTensor:
         """Returns another view of the same bytes."""

@@ -21,6 +21,7 @@ from teson.launch.tensor.gradient_use import observing_gradients
 
 from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
 from .losses import mirrored
+from .mixed_precision import bf16_activations
 from .state import DeferredCall, TrainerRun
 
 _JOINING = "the job's state"  # in the place of a checkpoint to resume from
@@ -236,7 +237,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             self.__dict__.update(scratch)
             run.calls = []
             run.logs = []
-            result = {"loss": function(number), "changes": run.calls, "logs": run.logs}
+            with bf16_activations(self.args):
+                result = {"loss": function(number), "changes": run.calls, "logs": run.logs}
             run.calls = None
             self.__dict__.update(outside)
             return result

@@ -1,0 +1,167 @@
+"""Lets the linear layers and RMS norms of a training pass compute on plain gathered tensors.
+
+Each operator on a ShardedTensor passes through Python, and a linear layer has up to ten. Here the
+layer gathers its weights first, and then runs the same kernels, so no bit changes.
+
+Only one operator sees a gathered weight. Hooks and all other code still see the parameter, and
+the gradients of its uses are added in the same order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
+from torch.nn import functional
+from torch.utils import checkpoint
+
+from .layouts import Geometry
+from .prefetch import WeightPrefetcher
+from .schedule import StorageRef
+from .sharded_compile import memory_of, unchanged
+from .sharded_tensor import ShardedTensor
+from .stock_layers import never_compile, replacing_forward
+
+# A checkpointed region keeps the weights that it has recomputed with until its backward pass.
+_REGION_WINDOWS_MAX = 4
+_SCALE_ELEMENTS_MAX = 1 << 16  # Autograd may keep a gathered vector of this size.
+_running: _Pass | None = None
+
+
+@contextmanager
+def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
+    """Surrounds an item that computes gradients."""
+    global _running
+    _running = _Pass(prefetcher)
+    ShardedTensor.__mul__ = _scale  # type: ignore[method-assign, assignment]
+    try:
+        with replacing_forward(torch.nn.Linear, _forward):
+            yield
+    finally:
+        _running = None
+        del ShardedTensor.__mul__
+
+
+@never_compile
+def _forward(self: torch.nn.Linear, input: Tensor) -> Tensor:
+    if torch.compiler.is_compiling() or _running is None or not _is_ordinary_call(input):
+        return functional.linear(input, self.weight, self.bias)
+    return _running.linear(input, self.weight, self.bias)
+
+
+@never_compile
+def _scale(weight: ShardedTensor, other: Any) -> Tensor:
+    """Computes `weight * other`, with which transformers' RMS norms end."""
+    is_small = _is_parameter(weight) and weight.backing.elements <= _SCALE_ELEMENTS_MAX
+    if _running and is_small and _is_ordinary_call(other):
+        return torch.mul(_running.gather(weight, weight.part), other)
+    return Tensor.__mul__(weight, other)
+
+
+def _is_parameter(weight: object) -> bool:
+    return type(weight) is ShardedTensor and weight._is_param and weight._cast is None
+
+
+def _is_ordinary_call(input: object) -> bool:
+    """Whether autograd records this call, and nothing else observes its operators."""
+    return (
+        type(input) is Tensor
+        and torch.is_grad_enabled()
+        and functional.linear is torch._C._nn.linear
+        and not torch.overrides.has_torch_function_unary(input)
+        and not torch._C._len_torch_dispatch_stack()
+        and not torch._C._are_functorch_transforms_active()
+        and not torch._C._is_tracing()
+    )
+
+
+def _part_for(weight: ShardedTensor) -> StorageRef | None:
+    """Returns what to gather for a linear layer, or None if the weight must stay as it is."""
+    if not _is_parameter(weight):
+        return None
+    storage = weight.backing
+    device = storage.device.type
+    source = weight._geometry.dtype
+    target = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else source
+    if target == source:
+        return StorageRef(storage.number)
+    # The uses of a cast that autocast has cached add their gradients in the narrow dtype.
+    is_cached = weight.requires_grad and torch.is_autocast_cache_enabled()
+    is_whole = weight.nbytes == storage.size and weight.is_contiguous()
+    if source == torch.float32 and is_whole and not is_cached:
+        return StorageRef(storage.number, (source, target))
+    return None
+
+
+class _Attach(torch.autograd.Function):
+    """Makes gathered values pass their gradient to a parameter. Autograd converts its dtype."""
+
+    @staticmethod
+    def forward(context: Any, _: Tensor, values: list[Tensor]) -> Tensor:
+        context.set_materialize_grads(False)
+        return values[0]
+
+    @staticmethod
+    def backward(_: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient, None
+
+
+# This skips `Function.apply`, whose search for torch.func's wrappers takes longer than the call.
+_attach = super(torch.autograd.Function, _Attach).apply  # type: ignore[misc]
+
+
+class _Pass:
+    """Gathers the weights of one item, and limits what autograd keeps of them."""
+
+    def __init__(self, prefetcher: WeightPrefetcher) -> None:
+        self._prefetcher = prefetcher
+        self._region: object = None  # the unpack hook of the latest checkpointed region
+        self._region_elements = 0
+
+    def linear(self, input: Tensor, weight: Any, bias: Any) -> Tensor:
+        part = _part_for(weight)
+        hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(False)
+        if part is None or (hooks and not self._add_to_region(hooks[1], weight)):
+            return functional.linear(input, weight, bias)
+        if bias_part := _part_for(bias):
+            bias = self.gather(bias, bias_part)
+        values = self.gather(weight, part)
+        if hooks or self._prefetcher.is_retained(part):
+            return functional.linear(input, values, bias)
+        if values.is_cuda:
+            self._prefetcher.release_if_large(weight.backing)
+        with self._gathering_again(part, memory_of(values)):
+            return functional.linear(input, values, bias)
+
+    def _add_to_region(self, unpack: object, weight: ShardedTensor) -> bool:
+        """Returns whether the hook is that of a checkpointed region with room for the weight."""
+        if unpack is not self._region:
+            self._region = unpack
+            self._region_elements = 0
+        self._region_elements += weight.backing.elements
+        has_room = self._region_elements <= _REGION_WINDOWS_MAX * self._prefetcher.window
+        return has_room and getattr(unpack, "__globals__", None) is vars(checkpoint)
+
+    def gather(self, weight: ShardedTensor, part: StorageRef) -> Tensor:
+        geometry = weight._geometry
+        if part.cast:
+            geometry = Geometry(geometry.shape, geometry.strides, 0, part.cast[1])
+        values = geometry.view_of(self._prefetcher.read(part))
+        return _attach(weight, [values]) if weight.requires_grad else values
+
+    def _gathering_again(self, part: StorageRef, memory: int | None) -> saved_tensors_hooks:
+        """Makes autograd save only how it views the gathered `memory`."""
+
+        def pack(tensor: Tensor) -> object:
+            return Geometry.of(tensor) if memory_of(tensor) == memory else (tensor, tensor._version)
+
+        def unpack(saved: Any) -> Tensor:
+            if isinstance(saved, Geometry):
+                return saved.view_of(self._prefetcher.read(part))
+            return unchanged(saved)
+
+        return saved_tensors_hooks(pack, unpack)

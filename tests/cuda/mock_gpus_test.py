@@ -147,17 +147,18 @@ def one_rank(case, side, ranks, *command):
 
 
 def test_llama_8b_on_shards_beside_fsdp2(case):
-    def count(side, shards):
-        text = one_rank(case, side, shards, SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp")
+    def count(side, shards, *options):
+        command = [SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp", *options]
+        text = one_rank(case, side, shards, *command)
         peak, counts = re.search(r"PEAK 6 (\S+).*\nCOUNTS (.*)", text).groups()
-        print(f"{side} on {shards}: {peak} GB, {counts}")
+        print(side, *options, f"on {shards}: {peak} GB, {counts}")
         pairs = (each.split("=") for each in counts.split())
         return {"peak": 1e9 * float(peak)} | {name: float(value) for name, value in pairs}
 
-    for shards in (8, 64):
+    for shards, ratio in ((8, 1.0), (64, 0.8)):
         own, peer = count("teson", shards), count("torch", shards)
-        # Checkpointed activations in fp32 and not bf16, and a head in bf16.
-        assert own["peak"] < peer["peak"] + 2 * 4096 * (32 * 4096 + 128256)
+        assert own["peak"] <= ratio * peer["peak"]
+        assert count("torch", shards, "chunked")["peak"] <= peer["peak"]
         assert own["launches"] <= 1.2 * peer["launches"] and own["syncs"] <= 12
         assert own["gathered_bytes"] <= 1.15 * peer["gathered_bytes"]
         assert own["reduced_elements"] == peer["reduced_elements"]

@@ -65,3 +65,16 @@ def test_the_same_command_puts_back_the_checkpoint_that_a_save_had_deleted(case)
     said = teson(case, *TORCHRUN, "in_place.py").stderr
     assert f"resumed from step 4 ({MATCHES}" in said, said
     assert_checked_and_right(case, "in_place", said)
+
+
+def test_a_trainer_with_fsdp_keeps_its_fp32_activations(case):
+    needs("transformers")
+    with tarfile.open(RELEASE / "fsdp_run.tar.xz") as archive:
+        archive.extractall(case.folder)
+    # The second resume reads a checkpoint of this release.
+    for step, option in ((2, "--steps=4"), (4, "--shards=2")):
+        said = launch(
+            case, "runs/fsdp_bf16", ["fsdp_bf16.py"], options=["--lanes=2", option]
+        ).text()
+        assert f"resumed from step {step} " in said and "embeddings in torch.float32" in said, said
+        assert "torch.bfloat16" not in said

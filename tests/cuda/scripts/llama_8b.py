@@ -1,4 +1,4 @@
-"""llama_8b.py DTYPE TOKENS [fsdp] [layers=N] [accumulation=N] [steps=N] [trace=FILE]
+"""llama_8b.py DTYPE TOKENS [fsdp] [chunked] [layers=N] [accumulation=N] [steps=N] [trace=FILE]
 
 Trains Llama 3 8B on hollow memory, and measures each step.
 """
@@ -45,6 +45,10 @@ class Peaks(hf.TrainerCallback):
 
 given = dict(each.split("=") for each in sys.argv[3:] if "=" in each)
 events = []
+if "chunked" in sys.argv:  # This gives a peer the loss that Tesón has by default.
+    from teson.launch.integrations.transformers import causal_loss
+
+    causal_loss.adapt()
 config = hf.LlamaConfig(vocab_size=128256, intermediate_size=14336, num_key_value_heads=8)
 config.num_hidden_layers = int(given.get("layers", 32))
 with torch.device("cuda"):

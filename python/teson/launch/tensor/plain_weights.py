@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Callable
 
 import torch
 from torch import Tensor
@@ -36,6 +36,8 @@ _running: _Pass | None = None
 def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
     """Surrounds an item that computes gradients."""
     global _running
+    for function in (_scale, _is_ordinary_call, _Pass.linear):
+        never_compile(function)
     _running = _Pass(prefetcher)
     ShardedTensor.__mul__ = _scale  # type: ignore[method-assign, assignment]
     try:
@@ -46,24 +48,18 @@ def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
         del ShardedTensor.__mul__
 
 
-@never_compile
 def _forward(self: torch.nn.Linear, input: Tensor) -> Tensor:
     if torch.compiler.is_compiling() or _running is None or not _is_ordinary_call(input):
         return functional.linear(input, self.weight, self.bias)
     return _running.linear(input, self.weight, self.bias)
 
 
-@never_compile
 def _scale(weight: ShardedTensor, other: Any) -> Tensor:
     """Computes `weight * other`, with which transformers' RMS norms end."""
-    is_small = _is_parameter(weight) and weight.backing.elements <= _SCALE_ELEMENTS_MAX
+    is_small = weight.is_stored_parameter and weight.backing.elements <= _SCALE_ELEMENTS_MAX
     if _running and is_small and _is_ordinary_call(other):
         return torch.mul(_running.gather(weight, weight.part), other)
     return Tensor.__mul__(weight, other)
-
-
-def _is_parameter(weight: object) -> bool:
-    return type(weight) is ShardedTensor and weight._is_param and weight._cast is None
 
 
 def _is_ordinary_call(input: object) -> bool:
@@ -71,6 +67,7 @@ def _is_ordinary_call(input: object) -> bool:
     return (
         type(input) is Tensor
         and torch.is_grad_enabled()
+        and not torch.is_inference_mode_enabled()
         and functional.linear is torch._C._nn.linear
         and not torch.overrides.has_torch_function_unary(input)
         and not torch._C._len_torch_dispatch_stack()
@@ -81,11 +78,11 @@ def _is_ordinary_call(input: object) -> bool:
 
 def _part_for(weight: ShardedTensor) -> StorageRef | None:
     """Returns what to gather for a linear layer, or None if the weight must stay as it is."""
-    if not _is_parameter(weight):
+    if type(weight) is not ShardedTensor or not weight.is_stored_parameter:
         return None
     storage = weight.backing
     device = storage.device.type
-    source = weight._geometry.dtype
+    source = weight.dtype
     target = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else source
     if target == source:
         return StorageRef(storage.number)
@@ -111,7 +108,7 @@ class _Attach(torch.autograd.Function):
 
 
 # This skips `Function.apply`, whose search for torch.func's wrappers takes longer than the call.
-_attach = super(torch.autograd.Function, _Attach).apply  # type: ignore[misc]
+_attach: Callable[..., Tensor] = super(torch.autograd.Function, _Attach).apply
 
 
 class _Pass:
@@ -147,11 +144,14 @@ class _Pass:
         return has_room and getattr(unpack, "__globals__", None) is vars(checkpoint)
 
     def gather(self, weight: ShardedTensor, part: StorageRef) -> Tensor:
-        geometry = weight._geometry
-        if part.cast:
-            geometry = Geometry(geometry.shape, geometry.strides, 0, part.cast[1])
-        values = geometry.view_of(self._prefetcher.read(part))
+        data = self._read(part)
+        values = weight.within_cast(data, part.cast[1]) if part.cast else weight.within(data)
         return _attach(weight, [values]) if weight.requires_grad else values
+
+    def _read(self, part: StorageRef) -> Tensor:
+        """Autograd cannot save what has been prefetched in inference mode, as by a teacher."""
+        data = self._prefetcher.read(part)
+        return data.clone() if data.is_inference() else data
 
     def _gathering_again(self, part: StorageRef, memory: int | None) -> saved_tensors_hooks:
         """Makes autograd save only how it views the gathered `memory`."""
@@ -161,7 +161,7 @@ class _Pass:
 
         def unpack(saved: Any) -> Tensor:
             if isinstance(saved, Geometry):
-                return saved.view_of(self._prefetcher.read(part))
+                return saved.view_of(self._read(part))
             return unchanged(saved)
 
         return saved_tensors_hooks(pack, unpack)

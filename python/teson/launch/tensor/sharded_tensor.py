@@ -111,6 +111,11 @@ class ShardedTensor(torch.Tensor):
         return StorageRef(self.backing.number, self._cast.dtypes if self._cast else ())
 
     @property
+    def is_stored_parameter(self) -> bool:
+        """Whether it is a parameter, and no lazy cast."""
+        return self._is_param and self._cast is None
+
+    @property
     def is_sliced(self) -> bool:
         """Whether it has several owners, each of which has some of its rows."""
         slices = len(self.backing.owners)
@@ -125,6 +130,10 @@ class ShardedTensor(torch.Tensor):
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
         return self._geometry.view_of(data)
+
+    def within_cast(self, data: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """This tensor in `dtype`, given the bytes of its storage after that cast."""
+        return data.view(dtype).as_strided(*self._geometry[:3])
 
     def laid_out_like(self, like: torch.Tensor) -> ShardedTensor:
         """Returns another view of the same bytes."""

@@ -8,13 +8,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Callable, TypeVar
+from typing import Any, Callable
 
 import torch
 
 from teson.launch.compat import TORCH
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 @contextmanager
@@ -23,6 +21,7 @@ def replacing_forward(layer: type[torch.nn.Module], forward: Callable[..., Any])
     path = f"torch.nn:{layer.__name__}.forward"
     original = layer.forward
     if getattr(original, "__globals__", None) is vars(sys.modules[layer.__module__]):
+        never_compile(forward, with_callees=False)  # That is how Dynamo treats the original.
         TORCH.replace(path, forward)
     try:
         yield
@@ -31,9 +30,11 @@ def replacing_forward(layer: type[torch.nn.Module], forward: Callable[..., Any])
             TORCH.replace(path, original)
 
 
-def never_compile(function: Function) -> Function:
-    """Keeps Dynamo from starting a graph in the function or its callees, at no cost to a call."""
+def never_compile(function: Callable[..., Any], with_callees: bool = True) -> None:
+    """Keeps Dynamo from starting a graph in the function, at no cost to a call."""
     frames = torch._C._dynamo.eval_frame
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    actions = frames._FrameAction
+    skip = frames._FrameExecStrategy(
+        actions.SKIP, actions.SKIP if with_callees else actions.DEFAULT
+    )
     frames.set_code_exec_strategy(function.__code__, skip)
-    return function

@@ -144,7 +144,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             model.train()
             if callable(getattr(self.optimizer, "train", None)):
                 self.optimizer.train()
-            batches = self._teson_prepare_step(run.microbatches)
+            with bf16_activations(self.args):  # Rollouts are scored as they will be trained on.
+                batches = self._teson_prepare_step(run.microbatches)
             run.microbatches = []
             gradient_state = self.accelerator.gradient_state
             syncs = gradient_state.sync_gradients

@@ -1,0 +1,19 @@
+"""A Trainer that asks for FSDP and bf16, and prints the dtype of its embeddings."""
+
+import torch
+import transformers as hf
+
+
+class Model(torch.nn.Sequential):
+    def forward(self, ids):
+        rows = self[0](ids)
+        print("embeddings in", rows.dtype)
+        return {"loss": (rows + self[1](rows)).square().mean()}
+
+
+hf.set_seed(0)
+model = Model(torch.nn.Embedding(8, 4), torch.nn.Linear(4, 4))
+options = {"max_steps": 6, "save_strategy": "no", "use_cpu": True, "per_device_train_batch_size": 1}
+arguments = hf.TrainingArguments("out", fsdp=True, bf16=True, **options)
+rows = [{"ids": ids} for ids in torch.randint(8, (16, 4))]
+hf.Trainer(model, arguments, train_dataset=rows).train()

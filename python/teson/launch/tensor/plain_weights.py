@@ -157,7 +157,9 @@ class _Pass:
         """Makes autograd save only how it views the gathered `memory`."""
 
         def pack(tensor: Tensor) -> object:
-            return Geometry.of(tensor) if memory_of(tensor) == memory else (tensor, tensor._version)
+            if memory_of(tensor) == memory:
+                return Geometry.of(tensor)
+            return tensor.detach(), tensor._version
 
         def unpack(saved: Any) -> Tensor:
             if isinstance(saved, Geometry):

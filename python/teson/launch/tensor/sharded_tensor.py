@@ -58,6 +58,7 @@ class ShardedTensor(torch.Tensor):
     backing: ShardedStorage
     _cast: _Cast | None
     _geometry: Geometry  # It is faster to read than torch's properties.
+    _is_param = False  # torch sets it on a parameter.
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
@@ -110,6 +111,11 @@ class ShardedTensor(torch.Tensor):
         return StorageRef(self.backing.number, self._cast.dtypes if self._cast else ())
 
     @property
+    def is_stored_parameter(self) -> bool:
+        """Whether it is a parameter, and no lazy cast."""
+        return self._is_param and self._cast is None
+
+    @property
     def is_sliced(self) -> bool:
         """Whether it has several owners, each of which has some of its rows."""
         slices = len(self.backing.owners)
@@ -123,10 +129,11 @@ class ShardedTensor(torch.Tensor):
 
     def within(self, data: torch.Tensor) -> torch.Tensor:
         """This tensor, given the bytes of its part."""
-        shape, strides, offset, dtype = self._geometry
-        if rest := data.numel() % dtype.itemsize:  # It views the storage as a wider dtype.
-            data = data[:-rest]
-        return data.view(dtype).as_strided(shape, strides, offset)
+        return self._geometry.view_of(data)
+
+    def within_cast(self, data: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """This tensor in `dtype`, given the bytes of its storage after that cast."""
+        return data.view(dtype).as_strided(*self._geometry[:3])
 
     def laid_out_like(self, like: torch.Tensor) -> ShardedTensor:
         """Returns another view of the same bytes."""

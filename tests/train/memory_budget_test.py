@@ -50,6 +50,7 @@ def assert_peak(run, planned):
     assert 0.97 * planned["device_peak_bytes"] < peak < 1.03 * planned["recovery_peak_bytes"]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("shards", "sums"), [(1, 1), (2, 2), (4, 1)])
 def test_offloaded_sums_keep_the_hash_and_the_plan(case, shards, sums):
     sets, planned = with_room_for(sums, mesh(1, shards))
@@ -59,6 +60,7 @@ def test_offloaded_sums_keep_the_hash_and_the_plan(case, shards, sums):
     assert_peak(run, planned)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("replicas", "shards", "sums", "fault"),
     [(2, 2, 1, "kill:all_reduce:5:1"), (3, 1, 3, "garbage:all_reduce:6:2")],

@@ -117,7 +117,7 @@ def test_a_slow_rollout_is_no_hang(case, train):
 def test_fsdp_and_deepspeed_settings_shard_over_a_nodes_gpus(case, train):
     (case.folder / "zero.json").write_text('{"zero_optimization": {"stage": 3}}')
     (case.folder / "job.yaml").write_text("fsdp: true\n")
-    hashes = set()
+    unsharded = sha_of(train("unsharded", ["--fsdp"], replicas=1))
     for word, shards in (
         ("--fsdp", 2),
         ("--deepspeed=zero.json", 2),
@@ -128,5 +128,5 @@ def test_fsdp_and_deepspeed_settings_shard_over_a_nodes_gpus(case, train):
         config = (run.folder / "config.toml").read_text()
         assert f"\nshards = {shards}" in config and f"\nreplicas = {2 // shards}" in config
         assert ("--shards 2 takes the place" in run.text()) == (shards == 2), run.text()
-        hashes.add(sha_of(run))
-    assert len(hashes) == 1
+        # Only a script that asks for FSDP or DeepSpeed gets bf16 activations.
+        assert (sha_of(run) == unsharded) == (word != "x")

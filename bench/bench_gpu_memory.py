@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from peers.fsdp.peak_memory import Job, peak_bytes
+from fsdp2_memory import Job, peak_bytes
 
 TESON = os.environ.get("TESON", "build/release/bin/teson")
 CONFIG = Path(__file__).resolve().parent.parent / "configs/llama3_8b.toml"

@@ -7,8 +7,6 @@ from baselines import baseline
 from harness import TINY
 from on_device import SETS, mesh, plan, sha_of, teson, train
 
-pytestmark = pytest.mark.slow
-
 JOB = [
     "model.hidden=256",
     "model.feed_forward=512",
@@ -84,6 +82,7 @@ def test_a_kill_in_any_phase_keeps_the_hash_with_one_sum(case, phase):
     assert_peak(run, planned)
 
 
+@pytest.mark.slow
 def test_a_budget_recomputes_only_the_blocks_that_it_must(case):
     batch = ["batch.lanes=2", "batch.sequences=4", "batch.sequence_length=128"]
     sets = [*JOB, *batch, *mesh(1, 2)]
@@ -100,6 +99,7 @@ BF16 = ["train.compute=bf16", "model.tied_head=false", "cluster.buckets=[]", "ba
 SMALL_BUCKETS = "cluster.bucket_mb=0.1"
 
 
+@pytest.mark.slow
 def test_gradients_in_bf16_keep_the_hash_and_the_plan(case):
     sets, planned = with_room_for(1, [*BF16, SMALL_BUCKETS, *mesh(2, 2)])
     in_fp32 = plan(TINY, [*SETS, *sets, "train.version=3"])

@@ -5,6 +5,7 @@ reductions and full activation checkpointing. AdamW counts as fused, so it adds 
 Tensor and sequence parallelism are imitated by local shapes.
 """
 
+# mypy: allow-untyped-calls
 from __future__ import annotations
 
 import collections
@@ -19,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn import functional
 from torch.testing._internal.distributed.fake_pg import FakeStore
@@ -212,7 +214,7 @@ def peaks_by_phase(job: Job, chunks_loss: bool) -> dict[tuple[int, str], int]:
         ledger.note(storage)
 
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=job.shards)
-    mesh = dist.init_device_mesh("cpu", (job.shards,))
+    mesh = init_device_mesh("cpu", (job.shards,))
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32)
     with FakeTensorMode(allow_non_fake_inputs=True):
         model: Any = Llama(job, ledger, chunks_loss)

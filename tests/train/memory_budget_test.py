@@ -133,5 +133,5 @@ def test_the_heads_gradient_in_one_product_is_that_of_its_chunks(case):
     alone, sharded = (train(case, sets + mesh(1, shards)) for shards in (1, 2))
     assert sha_of(alone) == sha_of(sharded) != sha_of(chunks)
     for ours, theirs in zip(alone.lines("metrics.jsonl"), chunks.lines("metrics.jsonl")):
-        for key in ("loss", "grad_norm"):
+        for key in ("loss", "gradient_norm"):
             assert ours[key] == pytest.approx(theirs[key], rel=1e-3)

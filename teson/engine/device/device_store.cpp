@@ -361,10 +361,11 @@ std::optional<plan::Sharding> sharding_of(const job::Config& config, const train
   const train::Shards shards(model.layout(),
                              model.layout().buckets(cluster.buckets, cluster.bucket_mb),
                              cluster.sharding_degree());
-  return make_transient({.cuts = shards.buckets(),
-                         .prefetch = plan::parameters_in(cluster.prefetch_mb),
-                         .shard_cuts = shards.earliest_places()},
-                        model, cluster.share, config.batch.microbatches,
+  plan::Sharding sharding{.cuts = shards.buckets(),
+                          .prefetch = plan::parameters_in(cluster.prefetch_mb)};
+  // Muon's matrices stay whole, so the plan cannot count on room in every rank's shard.
+  if (config.optimizer.method != job::Method::muon) sharding.shard_cuts = shards.earliest_places();
+  return make_transient(std::move(sharding), model, cluster.share, config.batch.microbatches,
                         model.frozen_layout().buckets(cluster.buckets, cluster.bucket_mb));
 }
 

@@ -4,6 +4,8 @@
 
 It runs in the network of its node, whose address all pods there share. FOLDER holds the API server's certificate, its token, and what pods
 write: claims/NAME for a PersistentVolumeClaim. Names of pods are known through /etc/hosts, where a real cluster has a name server.
+
+If FOLDER has a file `podman`, with the command that starts a container, then pods are real containers of their images.
 """
 
 import base64
@@ -95,10 +97,7 @@ class Container:
             self.own_names += f"{ipv6_of(kubelet.address)} {pod['spec'].get('hostname', self.name)}\n"
         if not (self.folder / "hosts").exists():
             (self.folder / "hosts").write_text(self.own_names)
-        # What a link leads to: it would lead out of the new root.
-        volumes = [f"{self.source(kubelet, pod, mount['name'])}={os.path.realpath(mount['mountPath'])}" for mount in spec["volumeMounts"]
-                   if mount["mountPath"] != "/tmp"]  # The host's files stand for the image, and the build may lie there.
-        environment = {"PATH": os.environ["PATH"], "HOME": "/", "HOSTNAME": pod["spec"].get("hostname", self.name),
+        environment = {"HOSTNAME": pod["spec"].get("hostname", self.name),
                        "KUBERNETES_SERVICE_HOST": kubelet.api.server.split(":")[0], "KUBERNETES_SERVICE_PORT": kubelet.api.server.split(":")[1]}
         if gpus := spec.get("resources", {}).get("limits", {}).get("nvidia.com/gpu"):
             # As the device plugin does. A file `dead` in the node's folder makes the GPUs vanish unnoticed.
@@ -111,11 +110,18 @@ class Container:
         for variable in spec.get("env", []):
             environment[variable["name"]] = self.value(kubelet, pod, variable, environment)
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "sh", "-c", ENTER, "sh", environment["HOSTNAME"], self.folder,
-                 " ".join(volumes), spec.get("workingDir", "/"), *spec["command"], *spec.get("args", [])],
-                env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = self.start(kubelet, pod, environment, log)
         self.kill_at = None
+
+    def start(self, kubelet, pod, environment, log):
+        spec = self.spec
+        # What a link leads to: it would lead out of the new root.
+        volumes = [f"{self.source(kubelet, pod, mount['name'])}={os.path.realpath(mount['mountPath'])}" for mount in spec["volumeMounts"]
+                   if mount["mountPath"] != "/tmp"]  # The host's files stand for the image, and the build may lie there.
+        return subprocess.Popen(
+            ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "sh", "-c", ENTER, "sh", environment["HOSTNAME"], self.folder,
+             " ".join(volumes), spec.get("workingDir", "/"), *spec["command"], *spec.get("args", [])],
+            env={"PATH": os.environ["PATH"], "HOME": "/", **environment}, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def write_names(self, of_others):
         """Its own first, which is there at any moment."""
@@ -163,11 +169,17 @@ class Container:
         """Told to its first process, then forced."""
         if self.kill_at is None:
             self.kill_at = time.monotonic() + grace
-            outer = self.process.pid
-            for child in pathlib.Path(f"/proc/{outer}/task/{outer}/children").read_text().split():
-                os.kill(int(child), signal.SIGTERM)
+            self.terminate()
         elif time.monotonic() > self.kill_at:
-            self.process.kill()
+            self.kill()
+
+    def terminate(self):
+        outer = self.process.pid
+        for child in pathlib.Path(f"/proc/{outer}/task/{outer}/children").read_text().split():
+            os.kill(int(child), signal.SIGTERM)
+
+    def kill(self):
+        self.process.kill()
 
     def exit_code(self):
         code = self.process.poll()
@@ -186,10 +198,67 @@ class Container:
                 "state": self.state(), "lastState": self.last_state}
 
 
+class ImageContainer(Container):
+    """A real container of the manifest's image, with its security context and memory limit. Its root file system is read-only, as a
+    cluster's policy may demand."""
+
+    def start(self, kubelet, pod, environment, log):
+        spec = self.spec
+        security = pod["spec"].get("securityContext", {}) | spec.get("securityContext", {})
+        self.pid_file = self.folder / f"pid-{spec['name']}"
+        self.pid_file.unlink(missing_ok=True)
+        options = [f"--network=ns:/proc/{os.getpid()}/ns/net", f"--hostname={environment['HOSTNAME']}", f"--pidfile={self.pid_file}",
+                   "--dns=none", "--no-hosts", f"--volume={self.folder}/hosts:/etc/hosts", f"--workdir={spec.get('workingDir', '/')}"]
+        options += [f"--env={name}={value}" for name, value in environment.items()]
+        options += self.security_options(security)
+        if memory := spec.get("resources", {}).get("limits", {}).get("memory"):
+            size = memory.removesuffix("i").lower()  # podman writes 2Gi as 2g.
+            options += [f"--memory={size}", f"--memory-swap={size}"]
+        for mount in spec["volumeMounts"]:
+            folder = self.source(kubelet, pod, mount["name"])
+            volume = next(volume for volume in pod["spec"]["volumes"] if volume["name"] == mount["name"])
+            if "emptyDir" in volume:
+                folder.chmod(0o777)
+            elif "persistentVolumeClaim" in volume and "fsGroup" in security:
+                os.chown(folder, -1, security["fsGroup"])
+                folder.chmod(0o2775)
+            is_read_only = mount.get("readOnly") or "secret" in volume
+            options.append(f"--volume={folder}:{mount['mountPath']}:{'ro' if is_read_only else 'rw'}")
+        return subprocess.Popen([*kubelet.podman, *options, spec["image"], *spec["command"], *spec.get("args", [])],
+                                stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    @staticmethod
+    def security_options(security):
+        """podman applies its default seccomp profile in any case."""
+        options = [f"--cap-drop={name}" for name in security.get("capabilities", {}).get("drop", [])]
+        options += [f"--group-add={group}" for group in (*security.get("supplementalGroups", []), security.get("fsGroup")) if group]
+        if "runAsUser" in security:
+            options.append(f"--user={security['runAsUser']}")
+        if not security.get("allowPrivilegeEscalation", True):
+            options.append("--security-opt=no-new-privileges")
+        return options
+
+    def send(self, number):
+        """Returns whether the container has a first process yet."""
+        with contextlib.suppress(FileNotFoundError, ValueError, ProcessLookupError):
+            os.kill(int(self.pid_file.read_text()), number)
+            return True
+        return False
+
+    def terminate(self):
+        if not self.send(signal.SIGTERM):
+            self.kill_at = None  # The next look tries again.
+
+    def kill(self):
+        self.send(signal.SIGKILL)
+
+
 class Kubelet:
     def __init__(self, node, address, server, folder):
         self.node, self.address, self.folder = node, address, folder / node
         self.is_dual_stack = (folder / "dual-stack").exists()
+        self.podman = json.loads((folder / "podman").read_text()) if (folder / "podman").exists() else None
+        self.new_container = ImageContainer if self.podman else Container
         self.api = Api(server, folder)
         self.containers = {}
         self.sidecars = {}
@@ -236,8 +305,8 @@ class Kubelet:
         container = self.containers.get(meta["uid"])
         has_ended = phase in ("Succeeded", "Failed")
         if not container and phase == "Pending" and "deletionTimestamp" not in meta:
-            self.sidecars[meta["uid"]] = [Container(self, pod, spec) for spec in pod["spec"].get("initContainers", [])]
-            self.containers[meta["uid"]] = Container(self, pod, pod["spec"]["containers"][0])
+            self.sidecars[meta["uid"]] = [self.new_container(self, pod, spec) for spec in pod["spec"].get("initContainers", [])]
+            self.containers[meta["uid"]] = self.new_container(self, pod, pod["spec"]["containers"][0])
             return self.tell(pod, "Running", {"running": {"startedAt": now()[:19] + "Z"}})
         # One that this kubelet does not know has ended with the machine.
         code = container.exit_code() if container else 255
@@ -248,7 +317,7 @@ class Kubelet:
             if code is not None and sidecar.exit_code() is None:
                 return sidecar.end(meta.get("deletionGracePeriodSeconds", pod["spec"]["terminationGracePeriodSeconds"]))
             if code is None and sidecar.exit_code() is not None and "deletionTimestamp" not in meta:
-                sidecars[number] = Container(self, pod, sidecar.spec, sidecar)
+                sidecars[number] = self.new_container(self, pod, sidecar.spec, sidecar)
                 self.tell(pod, "Running", {"running": {"startedAt": container.began}})
         if code is not None and not has_ended:
             self.tell(pod, "Failed" if code else "Succeeded", {"terminated": {"exitCode": code, "finishedAt": now()[:19] + "Z"}})

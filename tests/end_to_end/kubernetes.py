@@ -1,5 +1,5 @@
 """A Kubernetes cluster in one machine: the real API server with its controllers and scheduler, and nodes that are network namespaces, on which
-kubelet.py runs pods as processes."""
+kubelet.py runs pods as processes, or as containers of an image (images.py)."""
 
 import json
 import os
@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 
+import images
 from harness import LENIENT, SOURCE, TESON, TINY, Run, Skip, wait_until
 from kubelet import ipv6_of
 from namespaces import Cluster, ip
@@ -52,9 +53,11 @@ def find_programs():
 
 
 class Kubernetes(Cluster):
-    def __init__(self, nodes, folder, is_dual_stack=False):
+    def __init__(self, nodes, folder, is_dual_stack=False, image=None):
         super().__init__(nodes, folder)
         self.is_dual_stack = is_dual_stack
+        self.image = image
+        self.label = f"teson-test={folder}"
         self.folder = folder / "kubernetes"
         self.programs = find_programs()
         self.daemons = []
@@ -109,6 +112,10 @@ class Kubernetes(Cluster):
         super().__enter__()
         try:
             self.folder.mkdir()
+            if self.image:
+                # `ip netns exec` hides the cgroups, so podman returns to this process's mounts.
+                podman = ["nsenter", f"--mount=/proc/{os.getpid()}/ns/mnt", *images.RUN, f"--label={self.label}"]
+                (self.folder / "podman").write_text(json.dumps(podman))
             self.start_api_server()
             for name in self.hosts:
                 self.start_node(name)
@@ -130,6 +137,8 @@ class Kubernetes(Cluster):
         for daemon in self.daemons:
             daemon.kill()
             daemon.wait()
+        if self.image:
+            images.remove_containers(self.label)
         super().__exit__()
 
     def kubectl(self, *words, check=True, text=None):
@@ -151,7 +160,8 @@ class Kubernetes(Cluster):
         sets = [f"--set={value}" for value in ("train.evaluate_batches=0", f"run.name={name}", *LENIENT, *sets)]
         with output.open("w") as out:
             # A node has one processor: a pod for each.
-            words = ["--on", "kubernetes", "--image", "none", "--claim", "shared", "--limits", "cpu=1", *sets, *arguments]
+            limits = "cpu=1,memory=2Gi" if self.image else "cpu=1"
+            words = ["--on", "kubernetes", "--image", self.image or "none", "--claim", "shared", "--limits", limits, *sets, *arguments]
             process = subprocess.Popen([*self.on_near(), TESON.resolve(), "train", TINY, *words], stdin=subprocess.DEVNULL, stdout=out, stderr=out,
                                        env={**os.environ, **self.environment(), "KUBECONFIG": str(self.folder / "user")})
         run = Run(process, self.folder / "claims/shared/runs" / name, output)

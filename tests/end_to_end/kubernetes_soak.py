@@ -1,10 +1,13 @@
-"""A run on a real Kubernetes API server loses pods, nodes, and its controller with them: it goes on by itself, to the same weights."""
+"""A run on a real Kubernetes API server loses pods, nodes, and its controller with them: it goes on by itself, to the same weights.
+
+Its pods are containers of the image that tools/Dockerfile builds."""
 
 import json
 import signal
 
 from chain import events
 from harness import main, wait_until
+from images import built_image
 from kubernetes import Kubernetes
 
 # The rate does not depend on the number of steps: the faults decide how many there are.
@@ -21,7 +24,7 @@ def suspend(cluster, run, whether="true"):
 
 
 def a_run_outlives_its_pods_and_nodes(case):
-    with Kubernetes(5, case.folder) as cluster:
+    with Kubernetes(5, case.folder, image=built_image()) as cluster:
         def start():
             return cluster.train(case, "long", "--nodes", "3", "--spares", "1", sets=["train.steps=1000000", *SETS])
 
@@ -70,7 +73,7 @@ def a_run_outlives_its_pods_and_nodes(case):
 
 
 def a_run_makes_room_and_goes_on(case):
-    with Kubernetes(2, case.folder) as cluster:
+    with Kubernetes(2, case.folder, image=built_image()) as cluster:
         run = cluster.train(case, "patient", "--nodes", "2", sets=["train.steps=1000000"])
         run.wait_step(25, 90)
         suspend(cluster, "patient")
@@ -83,7 +86,7 @@ def a_run_makes_room_and_goes_on(case):
 
 
 def the_first_pod_is_replaced_when_its_node_is_lost(case):
-    with Kubernetes(3, case.folder) as cluster:
+    with Kubernetes(3, case.folder, image=built_image()) as cluster:
         run = cluster.train(case, "first", "--nodes", "2", sets=["train.steps=1000000", "checkpoint.every=10"])
         run.wait_step(25, 90)
         # The Role of a manifest that release 8c7a1da printed. The test above has today's.

@@ -6,6 +6,7 @@ else the newest.
 
 import os
 import re
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 from interpreter import BUILD
 from user import SOURCE, TORCH_VERSION, User, has_every_source_file, run
+from wheels import built_wheel
 
 pytestmark = pytest.mark.soak
 
@@ -86,8 +88,7 @@ def test_the_wheel_installs_and_trains():
     run(SOURCE / "tools/setup", "--package-tools")
     with tempfile.TemporaryDirectory() as home:
         user = User(home)
-        python = SOURCE / "build/venv/bin/python"
-        wheel = run(python, SOURCE / "tools/make_wheel.py", BUILD, home).strip()
+        wheel = shutil.copy(built_wheel(), home)
         if os.confstr("CS_GNU_LIBC_VERSION") == "glibc 2.36":  # Debian 12 builds for RHEL 9.
             assert "manylinux_2_34" in wheel, wheel
         environment = user.new_environment("venv")

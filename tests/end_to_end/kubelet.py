@@ -207,7 +207,8 @@ class ImageContainer(Container):
         security = pod["spec"].get("securityContext", {}) | spec.get("securityContext", {})
         self.pid_file = self.folder / f"pid-{spec['name']}"
         self.pid_file.unlink(missing_ok=True)
-        options = [f"--network=ns:/proc/{os.getpid()}/ns/net", f"--hostname={environment['HOSTNAME']}", f"--pidfile={self.pid_file}",
+        # podman runs in the node's network namespace, which is its "host".
+        options = ["--network=host", f"--hostname={environment['HOSTNAME']}", f"--pidfile={self.pid_file}",
                    "--dns=none", "--no-hosts", f"--volume={self.folder}/hosts:/etc/hosts", f"--workdir={spec.get('workingDir', '/')}"]
         options += [f"--env={name}={value}" for name, value in environment.items()]
         options += self.security_options(security)

@@ -23,6 +23,13 @@ FILL = f"memory = b'x' * {MEMORY_BYTES}"
 ORPHANS = """
 import os, pathlib, signal, subprocess
 restarts = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+if restarts == 5:  # Ten failures without a new step would end the run.
+    import torch
+    model = torch.nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in range(3):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
 if restarts < 10:
     for _ in range(8):
         subprocess.Popen(["sleep", "600"])

@@ -1,4 +1,4 @@
-"""With pip and with uv, the wheel changes nothing in an older, pinned environment, and runs there."""
+"""With pip and uv, the wheel changes nothing in an old, pinned environment, and runs there."""
 
 import importlib.metadata
 import os

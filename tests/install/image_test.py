@@ -6,7 +6,6 @@ is read-only, and /dev/shm has 64 MB.
 
 import json
 import math
-import os
 import re
 import shutil
 
@@ -53,7 +52,7 @@ class Pod:
         self.label = f"teson-test={folder}"
         self.data = folder / "data"
         self.data.mkdir()
-        os.chown(self.data, 1000, 1000)
+        self.data.chmod(0o777)
 
     def run(self, *command, status=0):
         options = ["--network=none", "--cap-drop=all", "--security-opt=no-new-privileges"]

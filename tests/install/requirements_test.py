@@ -42,7 +42,7 @@ def test_an_old_toolchain_is_refused_before_any_download(tmp_path, program, answ
 
 
 @pytest.mark.parametrize(
-    ("found", "is_enough"), [("14.0.0", False), ("14.0.1", True), ("9.1", False)]
+    ("found", "is_enough"), [("14.0.2", False), ("15.0.0", True), ("9.1", False)]
 )
 def test_a_feature_checks_the_version_of_its_library(monkeypatch, found, is_enough):
     monkeypatch.setitem(sys.modules, "pyarrow", types.SimpleNamespace(__version__=found))
@@ -50,7 +50,7 @@ def test_a_feature_checks_the_version_of_its_library(monkeypatch, found, is_enou
 
     with pytest.raises(FileNotFoundError if is_enough else ImportError) as raised:
         next(table_records("/nowhere.parquet", 1, parquet=True, decodes=False))
-    assert is_enough or raised.value.name == "pyarrow>=14.0.1"
+    assert is_enough or raised.value.name == "pyarrow>=15"
 
 
 def test_only_the_release_of_torch_must_match(tmp_path):

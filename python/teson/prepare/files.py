@@ -293,7 +293,7 @@ def _json_decoder(field: Any) -> Callable[[Any], Any] | None:
 
 def table_records(path: str, size_max: int, *, parquet: bool, decodes: bool) -> Records:
     """With `decodes`, JSON that the table's types mark as such is parsed."""
-    require_version("pyarrow", "14.0.1")  # Older versions run code that a file holds.
+    require_version("pyarrow", "15")  # It verifies the checksums of Parquet pages from then on.
     import pyarrow
 
     row = 0

@@ -59,7 +59,8 @@ class Pod:
         options += [f"--memory={MEMORY_BYTES}", f"--memory-swap={MEMORY_BYTES}", "--shm-size=64m"]
         options += ["--tmpfs=/tmp:exec,mode=1777", f"--volume={self.data}:/data", "--workdir=/data"]
         options += [f"--label={self.label}", f"--timeout={HANG_SECONDS:.0f}"]
-        return run(*images.RUN, *options, self.image, *command, status=status)
+        # After an OOM kill, podman leaves a file in its working folder.
+        return run(*images.RUN, *options, self.image, *command, status=status, cwd=self.data.parent)
 
     def summary(self, name):
         return json.loads((self.data / name / "summary.json").read_text())

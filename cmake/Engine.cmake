@@ -1,5 +1,5 @@
 # teson::engine, for a C++ model in another project: `cmake --install BUILD`, then find_package(teson COMPONENTS engine).
-set(folders profile comm quorum console job plan data checkpoint weights train worker graph model engine)
+set(folders profile comm quorum console job plan data checkpoint weights cuda train worker graph model engine)
 add_library(teson::engine ALIAS teson_engine)
 set_target_properties(teson_engine PROPERTIES EXPORT_NAME engine)
 

@@ -13,8 +13,13 @@
 #include <utility>
 #include <vector>
 
-#include "python/engines/make_engine.h"
+#include <fmt/format.h>
+
+#include "python/engines/hooks_pass.h"
+#include "python/engines/script_gpu_arrays.h"
 #include "python/engines/transfers.h"
+#include "teson/base/host_name.h"
+#include "teson/cuda/claims.h"
 #include "teson/job/resources.h"
 #include "teson/train/step/lane_memory.h"
 #include "teson/worker/script_rank.h"
@@ -88,7 +93,7 @@ struct PythonScript final : train::Script, train::LaneMemory {
     return answer();
   }
 
-  LaneMemory* lane_memory() override { return device.arrays->on_device() ? this : nullptr; }
+  LaneMemory* lane_memory() override { return arrays->on_device() ? this : nullptr; }
   train::Array take() override {
     float* buffer = nullptr;
     calls->take_buffer(&buffer);
@@ -113,7 +118,7 @@ struct PythonScript final : train::Script, train::LaneMemory {
   worker::ScriptRank rank{
       nullptr,
       [this] { return worker::time_of_other_threads() + std::chrono::seconds(waits.load()); }};
-  ScriptDevice device;
+  std::unique_ptr<train::Arrays> arrays;  ///< where the script's gradients are summed
   const TesonScript* calls = nullptr;
   std::unique_ptr<train::ShardExchange> exchange;  ///< with several shards
   train::SavedState saved;
@@ -141,13 +146,30 @@ TESON_EXPORT const char* teson_script_attach(std::int32_t* replica, std::int32_t
   return (answer() = job::python_settings(rank.config())).c_str();
 }
 
-/// Returns the name of the worker's device. It is a collective of the replica.
-TESON_EXPORT const char* teson_script_open_device() {
+/// Which of this host's GPUs a script is to see. It does not touch their driver.
+TESON_EXPORT int teson_choose_gpu(int count, const char* const* names) {
+  return cuda::take_least_used("script-gpu", count,
+                               [names](int i) { return std::string(names[i]); });
+}
+
+/// Returns the index of the worker's GPU among those that torch sees. Torch has been imported.
+TESON_EXPORT int teson_script_claim_gpu() {
+  const auto gpu = cuda::claim_gpu();
+  if (!gpu) {
+    script().exit(gpu.error().in(fmt::format(
+        "train.device = \"cuda\", but the script's torch has no GPU on {}", host_name())));
+  }
+  return gpu->device;
+}
+
+/// `torch` is null on a CPU. It is a collective of the replica.
+TESON_EXPORT void teson_script_open_device(const cuda::TorchCalls* torch) {
   auto& self = script();
-  self.device = self.or_exit([&] { return open_script_device(self.rank.config()); });
+  self.arrays = torch == nullptr ? train::host_arrays({})
+                                 : self.or_exit([=] { return script_gpu_arrays(*torch); });
   if (const train::Group& group = self.rank.group(); group.size() > 1) {
     self.exchange =
-        self.or_exit([&] { return train::ShardExchange::connect(group, *self.device.arrays); });
+        self.or_exit([&] { return train::ShardExchange::connect(group, *self.arrays); });
     if (self.exchange->stages_through_host() && group.leads()) {
       self.rank.print({.place = {},
                        .is_error = true,
@@ -155,7 +177,6 @@ TESON_EXPORT const char* teson_script_open_device() {
                                "much slower than NCCL (docs/guides/gpu.md)"});
     }
   }
-  return self.device.name.c_str();
 }
 
 /// See gather_json.
@@ -180,7 +201,7 @@ TESON_EXPORT std::size_t teson_script_join(const TesonScript* calls, const char*
   self.calls = calls;
   self.saved = self.or_exit([&] {
     return self.rank.join(
-        {self, *self.device.arrays, execution_class, parameters, calls->flip_bit, calls->clean_up});
+        {self, *self.arrays, execution_class, parameters, calls->flip_bit, calls->clean_up});
   });
   return self.saved.size();
 }

@@ -9,7 +9,7 @@ import sys
 
 ROOT = pathlib.Path(sys.argv[1] if len(sys.argv) > 1 else ".").resolve()
 ORDER = ["base", "net", "actor", "profile", "comm", "quorum", "console", "job", "plan", "torchft", "http", "sim",
-         "data", "checkpoint", "reliability", "report", "weights", "cluster", "train", "worker", "graph", "shard", "model", "engine"]
+         "data", "checkpoint", "reliability", "report", "weights", "cluster", "cuda", "train", "worker", "graph", "shard", "model", "engine"]
 TORCH_FOLDERS = {"graph", "shard", "model", "engine"}
 # The two programs, and who may use what: `teson` never loads libtorch, `teson-worker` never gRPC or protobuf.
 NOT_IN_PROGRAM = {"apps/teson": TORCH_FOLDERS, "apps/worker": {"torchft", "http", "cluster"}}

@@ -115,10 +115,11 @@ Result<std::string> check_worker(Checkup& checkup) {
   const auto libtorch = cluster::torch_library_path();
   if (!is_built || (!libtorch && libtorch.error().kind == ErrorKind::invalid)) {
     checkup.show("commands",
-                 fmt::format("torchrun, run, and launch on CPUs work here\n"
-                             "train, and launch on GPUs, do not: {}",
+                 fmt::format("torchrun, launch and run work here\n"
+                             "train does not: {}",
                              libtorch ? "this build has no libtorch" : libtorch.error().message));
-    return "not examined";
+    return cluster::has_gpu_driver() ? cluster::describe_gpus(data::choose_python(""))
+                                     : "no GPU driver";
   }
   const auto devices = cluster::ask_worker({"devices"}, doctor_answer_max);
   if (devices) checkup.show("commands", "torchrun, launch, train and run work here");

@@ -17,7 +17,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/parse_number.h"
 #include "teson/base/thread.h"
-#include "teson/engine/device/nccl_api.h"
+#include "teson/cuda/nccl_api.h"
 #include "teson/engine/devices.h"
 #include "teson/plan/device.h"
 #include "teson/plan/gpu_acceptance.h"
@@ -81,7 +81,7 @@ Result<void> check_gpus(int wanted) {
 }
 
 Result<void> open_nccl() {
-  using engine::NcclApi;
+  using cuda::NcclApi;
   TESON_TRY(const c10::Device device, engine::take_device({.device = job::DeviceKind::cuda}));
   TESON_TRY(const NcclApi api, NcclApi::load());
   const c10::DeviceGuard guard(device);

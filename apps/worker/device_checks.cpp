@@ -11,6 +11,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/comm/host_transport.h"
 #include "teson/engine/device/device_arrays.h"
+#include "teson/engine/device/torch_calls.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/gradient_check.h"
 #include "teson/engine/llama_engine.h"
@@ -63,7 +64,7 @@ Result<void> time_collectives(comm::Communicator& peers) {
   const job::Config config = check_config();
   TESON_TRY(const auto device, engine::take_device(config.train));
   // A new run takes the same choice.
-  const auto fused = engine::ArrayKernels::load(device);
+  const auto fused = train::ArrayKernels::load(engine::gpu_of(device));
   const auto arrays =
       engine::device_arrays(device, elements, fused ? std::optional(*fused) : std::nullopt);
   TESON_TRY(const auto transport, arrays->connect(peers, {}));

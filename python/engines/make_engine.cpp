@@ -16,10 +16,6 @@ Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
   return hooks_engine(config, module);
 }
 
-Result<ScriptDevice> open_script_device(const job::Config&) {
-  return ScriptDevice{"cpu", train::host_arrays({})};
-}
-
 std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model&,
                                        std::span<void* const>) {
   const std::string version = TESON_TORCH_VERSION;

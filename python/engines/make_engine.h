@@ -15,13 +15,6 @@ namespace teson::python {
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    const TesonModule& module);
 
-/// Where a script's gradients are summed.
-struct ScriptDevice {
-  std::string name;  ///< as torch has it
-  std::unique_ptr<train::Arrays> arrays;
-};
-Result<ScriptDevice> open_script_device(const job::Config& config);
-
 /// Records the module's operators for as long as the result lives, or notes why it cannot.
 /// `storages`: see TesonPlace.
 std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model& model,

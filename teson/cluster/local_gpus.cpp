@@ -17,12 +17,15 @@
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/programs.h"
+#include "teson/data/installed_python.h"
 
 namespace teson::cluster {
 namespace {
 
 // A driver may hang.
 constexpr Duration listing_max = std::chrono::minutes(1);
+// Torch may be on a shared file system.
+constexpr Duration import_max = std::chrono::minutes(10);
 
 std::optional<std::filesystem::path> listing_file() {
   std::error_code code;
@@ -37,6 +40,19 @@ std::optional<std::filesystem::path> listing_file() {
 bool has_gpu_driver() {
   return std::getenv("TESON_DEVICE_PLUGIN") != nullptr || file_exists("/dev/nvidiactl") ||
          file_exists("/dev/kfd");
+}
+
+// It runs as a file, since the package's parent may hold another torch than the script's.
+std::string gpu_check_script() {
+  return data::python_package_parent() / "teson/common/gpu_check.py";
+}
+
+Result<std::string> describe_gpus(const std::string& python) {
+  auto of_worker = ask_worker({"devices"});
+  if (python.empty() || count_gpus(of_worker.value_or("")) > 0) return of_worker;
+  auto of_python = output_of({python, gpu_check_script(), "list"}, "", now() + import_max);
+  // The worker knows more about why there is no GPU.
+  return of_worker && count_gpus(of_python.value_or("")) == 0 ? of_worker : of_python;
 }
 
 std::string list_gpus() {

@@ -88,13 +88,13 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
   }
   WorkerProgram python{{}, {"-m", "teson.worker"}, std::move(environment)};
   const bool has_hooks = config.cluster.shards > 1 && config.cluster.share != job::Share::update;
-  if (has_hooks || is_profiled || config.train.device == job::DeviceKind::cuda)
-    python.arguments.emplace_back("--libtorch");
   python.environment["PYTHONUNBUFFERED"] = "1";
   if (kind == job::ModelKind::script) {
     python.arguments[1] = "teson.launch.worker";
     python.environment["PYTHONHASHSEED"] = "0";  // the order of a set must be the same everywhere
     python.environment["TESON_NO_OVERLAP"] = variable("TESON_NO_OVERLAP");  // for other hosts
+  } else if (has_hooks || is_profiled || config.train.device == job::DeviceKind::cuda) {
+    python.arguments.emplace_back("--libtorch");
   }
   if (is_compiled) python.arguments = {"-m", "teson.models.export.compiled_worker"};
   TESON_TRY(python.program, model_python(config));

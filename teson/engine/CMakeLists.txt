@@ -1,8 +1,4 @@
-file(READ device/array_kernels.cu array_kernels)
-set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS device/array_kernels.cu)
-configure_file(device/array_kernels_source.cpp.in array_kernels_source.cpp @ONLY)
-teson_folder(engine TORCH PARTS device exported parallel passes DEPENDS teson_worker teson_plan teson_graph teson_model teson::torch
-  EXTRA_SOURCES ${CMAKE_CURRENT_BINARY_DIR}/array_kernels_source.cpp)
+teson_folder(engine TORCH PARTS device exported parallel passes DEPENDS teson_worker teson_plan teson_graph teson_model teson::torch)
 if(TESON_BUILD_TESTS)
   add_subdirectory(test_device)
   target_sources(teson_engine_test PRIVATE test_device/test_device_test.cpp)

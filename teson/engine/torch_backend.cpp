@@ -14,6 +14,7 @@
 #include "teson/base/processor.h"
 #include "teson/engine/device/device_arrays.h"
 #include "teson/engine/device/device_backend.h"
+#include "teson/engine/device/torch_calls.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/torch_error.h"
 #include "teson/graph/parallel_for.h"
@@ -44,9 +45,9 @@ std::string processor_class([[maybe_unused]] job::Compute compute) {
 Result<std::unique_ptr<train::Backend>> torch_backend(const job::Config& config,
                                                       c10::Device device) {
   if (!device.is_cpu()) {
-    std::optional<ArrayKernels> fused;
+    std::optional<train::ArrayKernels> fused;
     if (config.train.fuses()) {
-      TESON_TRY(fused, ArrayKernels::load(device));
+      TESON_TRY(fused, train::ArrayKernels::load(gpu_of(device)));
     }
     return device_backend(fmt::format("arithmetic {}, {}{}", arithmetic_version,
                                       device_class(device), fused ? ", fused kernels" : ""),

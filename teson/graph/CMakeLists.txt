@@ -1,10 +1,4 @@
-# What GPU kernels share is compiled at run time, so its text becomes a constant.
-file(READ gpu/arithmetic.h arithmetic)
-file(READ gpu/prelude.cu prelude)
-set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS gpu/arithmetic.h gpu/prelude.cu)
-configure_file(gpu/prelude.cpp.in gpu_prelude.cpp @ONLY)
-teson_folder(graph TORCH PARTS gpu parallel DEPENDS teson_base teson_profile teson::torch ${CMAKE_DL_LIBS}
-  EXTRA_SOURCES ${CMAKE_CURRENT_BINARY_DIR}/gpu_prelude.cpp)
+teson_folder(graph TORCH PARTS gpu parallel DEPENDS teson_base teson_profile teson_cuda teson::torch ${CMAKE_DL_LIBS})
 # The inner loops of our own kernels, once for each instruction set; loops.cpp chooses at run time.
 set(loops -O3 -ffp-contract=fast -fno-math-errno)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")

@@ -28,5 +28,9 @@ def test_few_files_and_a_read_only_folder_are_problems_and_another_torch_is_none
     (case.folder / "torch/version.py").write_text("__version__ = '2.14.1'\n")
     text = doctor(case, "/proc", "prlimit", "--nofile=32", program=shutil.copy(TESON, programs))
     assert re.findall(r"(?m)^(\w+) +PROBLEM", text)[:2] == ["limits", "storage"], text
-    for line in ("commands +torchrun, run", "train, .* do not: .*found 2.14.1", "PROBLEM.*ulimit"):
+    for line in (
+        "commands +torchrun, launch and run",
+        "train does not: .*found 2.14.1",
+        "PROBLEM.*ulimit",
+    ):
         assert re.search(line, text), text

@@ -12,12 +12,12 @@
 #include <nlohmann/json.hpp>
 
 #include "apps/worker/captured_llama.h"
-#include "teson/engine/device/array_kernels.h"
 #include "teson/engine/exported/exported_engine.h"
 #include "teson/graph/calls.h"
 #include "teson/graph/capture.h"
 #include "teson/graph/gpu/region_kernels.h"
 #include "teson/graph/passes.h"
+#include "teson/train/gpu/array_kernels.h"
 
 namespace teson {
 namespace {
@@ -129,7 +129,7 @@ void print_nodes(const std::string& name, const Graph& graph) {
 
 Result<void> print_compiled(const std::string& architecture, const std::string& name,
                             std::string_view source) {
-  TESON_TRY(const auto compiled, graph::gpu::compile_for(architecture, source));
+  TESON_TRY(const auto compiled, cuda::compile_for(architecture, source));
   fmt::print("== {}\n{}\n", name, compiled.log);
   return {};
 }
@@ -145,7 +145,7 @@ Result<void> run(const std::vector<std::string>& words) {
     TESON_TRY(graphs, built_in_graphs(/*with_large=*/!prints_nodes));
   }
   if (!prints_nodes)
-    TESON_TRY_VOID(print_compiled(words[0], "arrays", engine::array_kernels_source));
+    TESON_TRY_VOID(print_compiled(words[0], "arrays", train::array_kernels_source));
   for (const auto& [name, captured] : graphs) {
     for (const bool fused : {true, false}) {
       Graph graph = captured;

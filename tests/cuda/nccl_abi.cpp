@@ -7,11 +7,11 @@
 
 #include <nccl.h>
 
-#include "teson/engine/device/nccl_api.h"
+#include "teson/cuda/nccl_api.h"
 
 namespace {
 
-using teson::engine::NcclApi;
+using teson::cuda::NcclApi;
 
 // Maps a type of NCCL's to the one that NcclApi declares in its place.
 template <typename T>

@@ -9,13 +9,13 @@ PYTHON, LOOP = FOLDER / "venv/bin/python", SCRIPTS / "loop.py"
 WAITING, SHARDS = ["cluster.min_replicas=2"], ["--shards=2"]
 
 
-def environment(**controls):
-    if not (FOLDER / "mock/libmock_operators.so").exists():
+def environment(folder=FOLDER, **controls):
+    if not (folder / "mock/libmock_operators.so").exists():
         pytest.skip("no mock GPUs; run make check-cuda")
-    (libtorch,) = FOLDER.glob("venv/lib/*/site-packages/torch/lib")
+    (libtorch,) = folder.glob("venv/lib/*/site-packages/torch/lib")
     return {
-        "LD_PRELOAD": str(FOLDER / "mock/libcuda.so.1"),
-        "LD_LIBRARY_PATH": f"{FOLDER / 'mock'}:{libtorch}",
+        "LD_PRELOAD": str(folder / "mock/libcuda.so.1"),
+        "LD_LIBRARY_PATH": f"{folder / 'mock'}:{libtorch}",
         "TESON_DEVICE_PLUGIN": "",  # It stands for the driver's device file.
         "TORCH_DISABLE_NATIVE_JIT": "1",
         "USE_HUB_KERNELS": "NO",

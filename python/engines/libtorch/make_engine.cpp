@@ -1,22 +1,13 @@
 #include "python/engines/make_engine.h"
 
-#include <string>
 #include <utility>
 #include <vector>
 
 #include <c10/core/StorageImpl.h>
 
-#include "teson/base/log.h"
-#include "teson/engine/device/device_arrays.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/eager_profile.h"
 #include "teson/engine/torch_backend.h"
-
-/// Which of this host's GPUs a script is to see. It does not touch their driver.
-TESON_EXPORT int teson_choose_gpu(int count, const char* const* names) {
-  return teson::engine::take_least_used("script-gpu", count,
-                                        [names](int i) { return std::string(names[i]); });
-}
 
 namespace teson::python {
 
@@ -29,18 +20,6 @@ Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
   };
   TESON_TRY(auto backend, engine::torch_backend(config, device));
   return hooks_engine(config, module, HooksDevice{device.str(), std::move(backend), point});
-}
-
-Result<ScriptDevice> open_script_device(const job::Config& config) {
-  // The size of the model is not known yet; this one has the largest workspace.
-  constexpr std::int64_t elements = std::int64_t{1} << 30;
-  TESON_TRY(const c10::Device device, engine::claim_device(config.train));
-  // A script needs only sums and digests, which have the same bits unfused.
-  const auto fused = engine::ArrayKernels::load(device);
-  if (fused) return ScriptDevice{device.str(), engine::device_arrays(device, elements, *fused)};
-  const std::string& why = fused.error().message;
-  log_warning("worker", "{}", why.substr(0, why.rfind(';')));
-  return ScriptDevice{device.str(), engine::device_arrays(device, elements)};
 }
 
 std::shared_ptr<void> record_operators(profile::Recorder& recorder, const train::Model& model,

@@ -2,6 +2,8 @@
 
 It prints a verdict for teson/cluster/hosts/gpu_health.h only on evidence about the hardware. GPUs
 that are hidden, busy or unknown to this torch are none, since the script may not need them.
+
+With the argument `list`, it lists the GPUs as `teson-worker devices` does, for `teson launch`.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import sys
 import torch
 
 _SIZE = 256
+_NO_GPU = f"torch {torch.__version__} of '{sys.executable}' finds no GPU"
 _HARDWARE_ERROR = re.compile("uncorrectable|launch failure|hardware stack error", re.IGNORECASE)
 
 
@@ -34,9 +37,17 @@ def fault_of(gpu: int) -> str:
     return f"GPU {gpu}: {wrong} elements of a matmul are wrong" if wrong else ""
 
 
+def _listing() -> str:
+    gpus = map(torch.cuda.get_device_properties, range(torch.cuda.device_count()))
+    lines = (
+        f"GPU {i}: {gpu.name}, {gpu.total_memory / 2**30:.1f} GiB" for i, gpu in enumerate(gpus)
+    )
+    return "\n".join(lines) or _NO_GPU
+
+
 def _verdict() -> str:
     count = torch.cuda.device_count()
-    obstacle = "" if count else f"torch {torch.__version__} of '{sys.executable}' finds no GPU"
+    obstacle = "" if count else _NO_GPU
     for gpu in range(count):
         try:
             if fault := fault_of(gpu):
@@ -49,4 +60,4 @@ def _verdict() -> str:
 
 
 if __name__ == "__main__":
-    print("admission:", _verdict(), flush=True)
+    print(_listing() if sys.argv[1:] == ["list"] else f"admission: {_verdict()}", flush=True)

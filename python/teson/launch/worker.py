@@ -92,7 +92,7 @@ def _stand_by(worker: process.Process) -> None:
 
 def main() -> None:
     """Attaches to the controller, runs the script, and reports how it has ended."""
-    worker = process.current = process.Process(with_libtorch="--libtorch" in sys.argv[1:])
+    worker = process.current = process.Process()
     for name in _LAUNCHER_VARIABLES:
         os.environ.pop(name, None)
     if standby_settings := os.environ.pop("TESON_STANDBY", None):

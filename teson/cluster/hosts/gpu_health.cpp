@@ -11,6 +11,7 @@
 #include "teson/base/contains.h"
 #include "teson/base/lines.h"
 #include "teson/cluster/installed_torch.h"
+#include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/installed_python.h"
@@ -105,11 +106,10 @@ std::vector<reliability::Finding> examine_gpus(int expected) {
 }
 
 std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& python) {
-  // It runs as a file, since the package's parent may hold another torch than the script's.
-  const std::string script = data::python_package_parent() / "teson/common/gpu_check.py";
   const auto answer =
-      python.empty() ? ask_worker({"admission", std::to_string(gpus)}, admission_max)
-                     : output_of({data::choose_python(python), script}, "", now() + admission_max);
+      python.empty() && torch_library_path()
+          ? ask_worker({"admission", std::to_string(gpus)}, admission_max)
+          : output_of({data::choose_python(python), gpu_check_script()}, "", now() + admission_max);
   // Only a verdict counts: a loader, a wrapper or a crash can cause any exit status.
   const std::string output = answer ? *answer : status_and_output(answer.error()).second;
   constexpr std::string_view faulty = "admission: faulty: ";

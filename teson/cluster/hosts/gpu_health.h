@@ -18,7 +18,8 @@ std::vector<reliability::Finding> examine_gpus(int expected);
 
 /// The admission check, which finds nothing on a host that passes. It takes seconds for each GPU.
 /// `teson-worker` checks that there are so many GPUs, and their matmuls and bandwidths. A `python`
-/// checks instead that its own torch computes correctly on those that it sees.
+/// checks instead that its own torch computes correctly on those that it sees. So does Tesón's
+/// own Python where the worker cannot run beside the installed torch.
 std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& python = "");
 
 }  // namespace teson::cluster

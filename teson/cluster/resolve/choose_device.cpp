@@ -3,10 +3,10 @@
 
 #include <fmt/format.h>
 
-#include "teson/cluster/installed_torch.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resolve/internal/steps.h"
+#include "teson/cluster/worker_program.h"
 #include "teson/console/output.h"
 #include "teson/job/model_kind.h"
 
@@ -31,7 +31,8 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     return "";
   }
   if (is_wanted && over_hosts) return list_gpus();
-  TESON_TRY(std::string found, ask_worker({"devices"}));
+  const std::string python = job::is_script(config) ? model_python(config).value_or("") : "";
+  TESON_TRY(std::string found, describe_gpus(python));
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {
     device = cuda;

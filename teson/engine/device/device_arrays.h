@@ -8,8 +8,8 @@
 
 #include <ATen/core/Tensor.h>
 
-#include "teson/engine/device/array_kernels.h"
 #include "teson/train/arrays.h"
+#include "teson/train/gpu/array_kernels.h"
 #include "teson/train/model.h"
 
 namespace teson::engine {
@@ -22,10 +22,9 @@ std::span<std::byte> bytes_of(const at::Tensor& tensor);
 /// Writes a model's initial values from element `begin` on, but not its gaps, to a flat tensor.
 Result<void> copy_initial(const train::Model& model, std::int64_t begin, const at::Tensor& into);
 
-/// Arrays on a device, worked on by the `fused` kernels, and otherwise by libtorch's operators.
-/// Except for Muon, those compute in one fixed workspace, whose size follows from the model's
-/// `elements` (plan/device_buffers.h).
+/// train::GpuArrays with the optimizers. What the `fused` kernels cannot do is done by libtorch's
+/// operators, which compute in the workspace, except for Muon.
 std::unique_ptr<train::Arrays> device_arrays(c10::Device device, std::int64_t elements,
-                                             const std::optional<ArrayKernels>& fused = {});
+                                             const std::optional<train::ArrayKernels>& fused = {});
 
 }  // namespace teson::engine

@@ -11,6 +11,7 @@
 #include "teson/base/random.h"
 #include "teson/data/batch.h"
 #include "teson/engine/device/test_support.h"
+#include "teson/engine/device/torch_calls.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/llama_engine.h"
 #include "teson/engine/test_device/test_device.h"
@@ -148,8 +149,9 @@ INSTANTIATE_TEST_SUITE_P(Fused, DeviceArraysTest, testing::Bool(),
 
 std::unique_ptr<train::Arrays> plain_arrays(bool fused) {
   const c10::Device device = take_device(on_test_device({}).train).value();
-  return device_arrays(device, 1,
-                       fused ? std::optional(ArrayKernels::load(device).value()) : std::nullopt);
+  return device_arrays(
+      device, 1,
+      fused ? std::optional(train::ArrayKernels::load(gpu_of(device)).value()) : std::nullopt);
 }
 
 // NOLINTNEXTLINE(misc-no-recursion): it is the definition

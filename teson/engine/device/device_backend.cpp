@@ -32,7 +32,7 @@ Result<void> load_weights(const train::Model& model, const train::ReadFloats& re
 class DeviceBackend final : public train::Backend {
  public:
   DeviceBackend(std::string execution_class, c10::Device device, int microbatches,
-                std::optional<ArrayKernels> fused)
+                std::optional<train::ArrayKernels> fused)
       : class_(std::move(execution_class)),
         device_(device),
         microbatches_(microbatches),
@@ -87,14 +87,14 @@ class DeviceBackend final : public train::Backend {
   std::string class_;
   c10::Device device_;
   int microbatches_;
-  std::optional<ArrayKernels> fused_;
+  std::optional<train::ArrayKernels> fused_;
 };
 
 }  // namespace
 
 std::unique_ptr<train::Backend> device_backend(std::string execution_class, c10::Device device,
                                                int microbatches,
-                                               std::optional<ArrayKernels> fused) {
+                                               std::optional<train::ArrayKernels> fused) {
   return std::make_unique<DeviceBackend>(std::move(execution_class), device, microbatches,
                                          std::move(fused));
 }

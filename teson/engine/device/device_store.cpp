@@ -9,9 +9,11 @@
 
 #include "teson/base/hash.h"
 #include "teson/base/log.h"
+#include "teson/cuda/claims.h"
 #include "teson/engine/device/collective_stream.h"
 #include "teson/engine/device/device_arrays.h"
 #include "teson/engine/device/device_buckets.h"
+#include "teson/engine/device/torch_calls.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/flat_parameters.h"
 #include "teson/engine/torch_error.h"
@@ -191,7 +193,8 @@ plan::SumPlacement DeviceStore::place_sums(const job::Config& config) const {
   const std::int64_t peak = allocator.getDeviceStats(device_.index()).allocated_bytes[0].peak;
   const auto total = static_cast<double>(allocator.getMemoryInfo(device_.index()).second);
   // A budget above the GPU's size lets a job past the plan's check, but makes no room.
-  const double budget = config.train.memory_budget.value_or(total / workers_on(device_));
+  const double budget =
+      config.train.memory_budget.value_or(total / cuda::workers_on(gpu_of(device_).runtime));
   return plan::place_sums(config, elements(), peak, std::min(budget, total));
 }
 

@@ -9,10 +9,11 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "teson/engine/device/array_kernels.h"
 #include "teson/engine/device/test_support.h"
+#include "teson/engine/device/torch_calls.h"
 #include "teson/engine/devices.h"
 #include "teson/graph/gpu/region_kernels.h"
+#include "teson/train/gpu/array_kernels.h"
 
 namespace teson::engine {
 namespace {
@@ -95,7 +96,7 @@ TEST(FusedKernels, the_check_catches_a_wrong_region) {
 }
 
 TEST(FusedKernels, the_check_catches_a_wrong_array_kernel) {
-  const auto load = [] { return ArrayKernels::load(fused_device()); };
+  const auto load = [] { return train::ArrayKernels::load(gpu_of(fused_device())); };
   for (const auto& [edit, kernel] :
        {std::pair("/ root_correction|* (1 / root_correction)", "adamw"),
         std::pair("first >= terms|first >= terms - 1", "sum_in_order"),

@@ -29,11 +29,26 @@ def histc(values: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
     return torch.histc(values.cpu().double(), *args, **kwargs).to(values.device, values.dtype)
 
 
+class Stream(torch.Stream):
+    """As in torch.cuda, with the native handle."""
+
+    @property
+    def cuda_stream(self) -> int:
+        return self.stream_id
+
+
+def current_stream(device: torch.device) -> Any:
+    return types.SimpleNamespace(cuda_stream=torch.accelerator.current_stream(device).stream_id)
+
+
 def register() -> None:
     backend: Any = types.ModuleType("torch.test")
     backend.get_amp_supported_dtype = lambda: [torch.bfloat16]
     backend.is_available = lambda: True
     backend.device = lambda _: contextlib.nullcontext()
+    backend.Stream = Stream
+    backend.current_stream = current_stream
+    backend.stream = lambda stream: stream or contextlib.nullcontext()
     # The device draws from the CPU's generator.
     backend._is_in_bad_fork = lambda: False
     backend.manual_seed_all = backend.set_rng_state = lambda _: None

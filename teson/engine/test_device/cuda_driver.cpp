@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/Exception.h>
 #include <dlfcn.h>
 
@@ -93,24 +94,12 @@ int cuGetErrorString(int, const char** text) {
   return 0;
 }
 
-int cuDeviceGet(int* device, int number) {
-  *device = number;
-  return number >= 0 && number < device_count() ? 0 : invalid_value;
-}
-
-// Its compute capability is 9.0.
-int cuDeviceGetAttribute(int* value, int attribute, int) {
-  *value = attribute == 75 ? 9 : 0;
-  return attribute == 75 || attribute == 76 ? 0 : invalid_value;
-}
-
-int cuDevicePrimaryCtxRetain(const void** context, int) {
-  *context = &invalid_context;
-  return 0;
-}
-
-int cuCtxSetCurrent(const void* context) {
-  thread_context = context;
+// This function of the runtime also gives the thread a context, which the driver needs.
+int cudaSetDevice(int device) {
+  if (device < 0 || device >= device_count()) return invalid_value;
+  c10::impl::VirtualGuardImpl(c10::kPrivateUse1)
+      .setDevice({c10::kPrivateUse1, static_cast<c10::DeviceIndex>(device)});
+  thread_context = &invalid_context;
   return 0;
 }
 

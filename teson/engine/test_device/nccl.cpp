@@ -12,7 +12,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
-#include "teson/engine/device/nccl_api.h"
+#include "teson/cuda/nccl_api.h"
 #include "teson/engine/test_device/communicator.h"
 #include "teson/engine/test_device/counters.h"
 #include "teson/engine/test_device/faults.h"
@@ -23,7 +23,7 @@
 namespace teson::test_device {
 namespace {
 
-using engine::NcclApi;
+using cuda::NcclApi;
 
 constexpr int reported_version = 22907;
 constexpr int nccl_system_error = 2;
@@ -124,7 +124,8 @@ int add_transfer(const Access& buffer, int type, int peer, void* handle, void* s
 extern "C" {
 
 int ncclGetVersion(int* version) {
-  *version = reported_version;
+  const std::string wanted = setting("NCCL_VERSION");
+  *version = wanted.empty() ? reported_version : std::stoi(wanted);
   return NcclApi::success;
 }
 

@@ -32,6 +32,18 @@ void leave_scope(const at::RecordFunction& scope, at::ObserverContext*) {
 
 }  // namespace
 
+// NOLINTBEGIN(readability-identifier-naming)
+extern "C" int nvtxRangePushA(const char* name) {
+  open_scopes.emplace_back(std::string_view(name).substr(scope_prefix.size()));
+  return 0;
+}
+
+extern "C" int nvtxRangePop() {
+  open_scopes.pop_back();
+  return 0;
+}
+// NOLINTEND(readability-identifier-naming)
+
 void watch_scopes() {
   at::addGlobalCallback(
       at::RecordFunctionCallback(enter_scope, leave_scope).scopes({at::RecordScope::USER_SCOPE}));

@@ -4,7 +4,8 @@
 
 namespace teson::test_device {
 
-/// Starts tracking the RECORD_USER_SCOPEs whose names begin with "teson::".
+/// Starts tracking the RECORD_USER_SCOPEs whose names begin with "teson::". NVTX's ranges
+/// (cuda::NamedRange) count as scopes too.
 void watch_scopes();
 
 /// Returns this thread's innermost scope without the prefix, or "none".

@@ -9,11 +9,11 @@
 ///
 /// Operators run at once with CPU kernels, but the host cannot dereference device addresses, and
 /// accesses that no event orders throw a c10::Error that starts with "race: ". A process has
-/// memory on one device index at a time. The library also exports the functions of `NcclApi`, and
-/// those of NVRTC and of the CUDA driver that fused kernels need.
+/// memory on one device index at a time. The library also exports the functions of `cuda::Runtime` and
+/// `cuda::NcclApi`, and those of NVRTC and of the CUDA driver that fused kernels need.
 ///
 /// These variables have the prefix TESON_TEST_DEVICE_ and are read at each use. SCOPE is the
-/// innermost RECORD_USER_SCOPE named "teson::SCOPE".
+/// innermost RECORD_USER_SCOPE or NVTX range named "teson::SCOPE".
 ///
 ///     COUNT=8           the number of devices
 ///     ALLOW_SYNC=1      permits host synchronization inside "teson::pass"
@@ -21,6 +21,7 @@
 ///     ATOMIC_ATTENTION=1  makes attention's backward pass nondeterministic
 ///     FOLDER=PATH       keeps `Counters` in PATH/PID.json
 ///     FAULTS=…          injects faults into NCCL calls (faults.h)
+///     NCCL_VERSION=22907  what NCCL reports as its version
 ///     MISCOMPILE=A|B    replaces A by B in the source of every fused kernel
 extern "C" void teson_open_device();
 

@@ -27,12 +27,12 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "teson/engine/device/nccl_api.h"
+#include "teson/cuda/nccl_api.h"
 
 namespace teson::test_device {
 namespace {
 
-using engine::NcclApi;
+using cuda::NcclApi;
 using ::testing::Each, ::testing::ElementsAre, ::testing::HasSubstr, ::testing::StartsWith;
 
 std::string error_of(const std::function<void()>& call) {

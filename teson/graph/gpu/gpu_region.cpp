@@ -8,7 +8,7 @@
 #include <numeric>
 #include <utility>
 
-#include "teson/graph/gpu/arithmetic.h"
+#include "teson/cuda/arithmetic.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
 #include "teson/graph/parallel_for.h"
@@ -27,11 +27,11 @@ float apply_to_element(Operation operation, float a, float b, float c) {
     case Operation::equal: return a == b ? 1.0F : 0.0F;
     case Operation::select: return a != 0 ? b : c;
     case Operation::square_root: return std::sqrt(a);
-    case Operation::exponential: return exponential(a);
-    case Operation::logarithm: return logarithm(a);
-    case Operation::sigmoid: return sigmoid(a);
+    case Operation::exponential: return cuda::exponential(a);
+    case Operation::logarithm: return cuda::logarithm(a);
+    case Operation::sigmoid: return cuda::sigmoid(a);
     case Operation::to_bf16:
-    case Operation::round_to_bf16: return round_to_bf16(a);
+    case Operation::round_to_bf16: return cuda::round_to_bf16(a);
     default: return a;  // from_bf16: loading has widened it
       // clang-format on
   }
@@ -61,8 +61,8 @@ class HostRow {
       if (array.source != result) continue;
       const std::int64_t first = array.offset_of(row);
       if (array.item == 2) {
-        std::ranges::transform(values_[i],
-                               static_cast<std::uint16_t*>(results[array.index]) + first, narrow);
+        std::ranges::transform(
+            values_[i], static_cast<std::uint16_t*>(results[array.index]) + first, cuda::narrow);
       } else {
         std::ranges::copy(values_[i], static_cast<float*>(results[array.index]) + first);
       }
@@ -80,7 +80,7 @@ class HostRow {
     } else if (array.item == 2) {
       std::ranges::transform(
           std::span(static_cast<const std::uint16_t*>(memory) + first, into.size()), into.begin(),
-          widen);
+          cuda::widen);
     } else {
       std::copy_n(static_cast<const float*>(memory) + first, into.size(), into.begin());
     }
@@ -92,12 +92,12 @@ class HostRow {
     Row partial(lanes, IsMax ? -std::numeric_limits<float>::infinity() : 0.0F);
     for (std::size_t column = 0; column < row.size(); ++column) {
       float& own = partial[column / static_cast<std::size_t>(layout_.width) % lanes];
-      own = fold<IsMax>(std::array{own, row[column]}.data(), 2);
+      own = cuda::fold<IsMax>(std::array{own, row[column]}.data(), 2);
     }
-    const int count = std::min(layout_.lanes, fold_lanes);
+    const int count = std::min(layout_.lanes, cuda::fold_lanes);
     for (int lane = 0; lane < count; ++lane)
-      partial[index(lane)] = fold<IsMax>(&partial[index(lane)], layout_.lanes / count, count);
-    return fold<IsMax>(partial.data(), count);
+      partial[index(lane)] = cuda::fold<IsMax>(&partial[index(lane)], layout_.lanes / count, count);
+    return cuda::fold<IsMax>(partial.data(), count);
   }
 
   void apply(const RegionDescription::Step& step, float* sums) {
@@ -180,11 +180,11 @@ void run_on_host(const RegionDescription& region, const ThreadLayout& layout,
     auto* const to = static_cast<float*>(results[region.place_of(sum)]);
     const float* const parts = scratch + layout.places[index(sum.variable)];
     for (std::int64_t i = 0; i < region.width_of(region.arrays[index(sum.variable)]); ++i) {
-      std::array<float, fold_lanes> shares{};
+      std::array<float, cuda::fold_lanes> shares{};
       for (std::int64_t chunk = 0; chunk < layout.chunks(); ++chunk)
-        shares[static_cast<std::size_t>(chunk % fold_lanes)] +=
+        shares[static_cast<std::size_t>(chunk % cuda::fold_lanes)] +=
             parts[chunk * layout.chunk_floats + i];
-      const float total = fold<false>(shares.data(), fold_lanes);
+      const float total = cuda::fold<false>(shares.data(), cuda::fold_lanes);
       to[i] = sum.adds ? to[i] + total : total;
     }
   }

@@ -2,8 +2,6 @@
 
 #include <fmt/format.h>
 
-#include "teson/job/config.h"
-
 namespace teson::graph::gpu {
 
 Result<void> expect_same_bits(std::string_view kernel, const at::Tensor& found,
@@ -19,11 +17,6 @@ Result<void> expect_same_bits(std::string_view kernel, const at::Tensor& found,
   if (wrong == 0) return {};
   return fail(ErrorKind::failed, fmt::format("{} differs from the host in {} of {} elements",
                                              kernel, wrong, is_same.numel()));
-}
-
-Error unusable(std::string_view reason) {
-  return {ErrorKind::invalid, fmt::format("the fused kernels cannot be used: {}; {}", reason,
-                                          job::fused_kernels_advice)};
 }
 
 }  // namespace teson::graph::gpu

@@ -6,6 +6,7 @@
 #include <ATen/core/Tensor.h>
 
 #include "teson/base/error.h"
+#include "teson/cuda/kernel_module.h"
 #include "teson/graph/first_line.h"
 
 namespace teson::graph::gpu {
@@ -15,19 +16,16 @@ namespace teson::graph::gpu {
 Result<void> expect_same_bits(std::string_view kernel, const at::Tensor& found,
                               const at::Tensor& expected);
 
-/// The error by which the controller knows that a new run should do without fused kernels.
-Error unusable(std::string_view reason);
-
-/// Returns the Result of `load`, which compiles and checks kernels. Any failure is `unusable`,
+/// Returns the Result of `load`, which compiles and checks kernels. Any failure is cuda::unusable,
 /// except that a lack of memory is thrown.
 template <typename Load>
 auto try_kernels(const Load& load) -> decltype(load()) {
   try {
-    return load().map_error([](const Error& error) { return unusable(error.message); });
+    return load().map_error([](const Error& error) { return cuda::unusable(error.message); });
   } catch (const c10::OutOfMemoryError&) {
     throw;
   } catch (const std::exception& error) {
-    return fail(unusable(first_line(error)));
+    return fail(cuda::unusable(first_line(error)));
   }
 }
 

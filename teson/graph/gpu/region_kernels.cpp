@@ -7,14 +7,17 @@
 
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/ops/empty.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 #include <fmt/format.h>
 
-#include "teson/graph/gpu/arithmetic.h"
+#include "teson/cuda/arithmetic.h"
 #include "teson/graph/gpu/kernel_check.h"
 #include "teson/graph/internal/index.h"
 
 namespace teson::graph::gpu {
 namespace {
+
+using cuda::fold_lanes;
 
 struct RegionSources {
   explicit RegionSources(const Graph& graph) {
@@ -71,8 +74,8 @@ std::vector<at::Tensor> random_operands(const RegionDescription& region,
 
 }  // namespace
 
-RegionKernels::RegionKernels(KernelModule module)
-    : module_(std::move(module)), join_chunks_(module_.function("join_chunks")) {}
+RegionKernels::RegionKernels(c10::Device device, cuda::KernelModule module)
+    : device_(device), module_(std::move(module)), join_chunks_(module_.function("join_chunks")) {}
 
 std::string RegionKernels::source(const Graph& graph) {
   return RegionSources(graph).text;
@@ -81,8 +84,10 @@ std::string RegionKernels::source(const Graph& graph) {
 Result<RegionKernels> RegionKernels::load(const Graph& graph, c10::Device device) {
   const RegionSources sources(graph);
   return try_kernels([&]() -> Result<RegionKernels> {
-    TESON_TRY(KernelModule module, KernelModule::load(device, sources.text));
-    RegionKernels kernels(std::move(module));
+    TESON_TRY(cuda::Runtime gpu, cuda::Runtime::load());
+    gpu.device = device.index();
+    TESON_TRY(auto module, cuda::KernelModule::load(gpu, sources.text));
+    RegionKernels kernels(device, std::move(module));
     std::set<std::string> checked;
     for (const auto& [region, name] : sources.names) {
       kernels.functions_[region] = kernels.module_.function(name);
@@ -104,7 +109,7 @@ Result<void> RegionKernels::check(const GpuRegion& region) const {
   std::vector<void*> on_host, on_device;
   for (const at::Tensor& operand : expected) {
     on_host.push_back(operand.mutable_data_ptr());
-    on_device.push_back(found.emplace_back(operand.to(module_.device())).mutable_data_ptr());
+    on_device.push_back(found.emplace_back(operand.to(device_)).mutable_data_ptr());
   }
   const std::size_t arguments = description.arguments;
   launch(region, layout, {on_device.data(), arguments}, std::span(on_device).subspan(arguments));
@@ -132,14 +137,17 @@ void RegionKernels::launch(const GpuRegion& region, const ThreadLayout& layout,
     parameters.push_back(static_cast<const void*>(&result));
   parameters.insert(parameters.end(), {&layout.rows, &layout.chunk_rows});
   const int per_block = layout.chunks_per_block();
-  module_.launch(functions_.at(&region), (layout.chunks() + per_block - 1) / per_block,
+  const cuda::Stream stream =
+      c10::impl::VirtualGuardImpl(device_.type()).getStream(device_).native_handle();
+  module_.launch(stream, functions_.at(&region), (layout.chunks() + per_block - 1) / per_block,
                  layout.threads, parameters);
   for (const RegionDescription::Sum& sum : description.sums) {
     const auto* const scratch = static_cast<const float*>(results[description.results]);
     const std::int64_t columns = description.width_of(description.arrays[index(sum.variable)]);
-    module_.call(join_chunks_, (columns + fold_lanes - 1) / fold_lanes, fold_lanes * fold_lanes,
-                 scratch + layout.places[index(sum.variable)], layout.chunks(), layout.chunk_floats,
-                 columns, results[description.place_of(sum)], sum.adds ? 1 : 0);
+    module_.call(stream, join_chunks_, (columns + fold_lanes - 1) / fold_lanes,
+                 fold_lanes * fold_lanes, scratch + layout.places[index(sum.variable)],
+                 layout.chunks(), layout.chunk_floats, columns, results[description.place_of(sum)],
+                 sum.adds ? 1 : 0);
   }
 }
 

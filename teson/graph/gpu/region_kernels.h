@@ -4,8 +4,10 @@
 #include <span>
 #include <string>
 
+#include <c10/core/Device.h>
+
+#include "teson/cuda/kernel_module.h"
 #include "teson/graph/gpu/gpu_region.h"
-#include "teson/graph/gpu/kernel_module.h"
 
 namespace teson::graph::gpu {
 
@@ -13,7 +15,7 @@ namespace teson::graph::gpu {
 class RegionKernels {
  public:
   /// Every kernel computes some random rows on the device, and must give the bits of
-  /// run_on_host. Blocks the host. The error is `unusable`.
+  /// run_on_host. Blocks the host. The error is cuda::unusable.
   static Result<RegionKernels> load(const Graph& graph, c10::Device device);
   /// What `load` compiles.
   static std::string source(const Graph& graph);
@@ -23,12 +25,13 @@ class RegionKernels {
               std::span<void* const> results) const;
 
  private:
-  explicit RegionKernels(KernelModule module);
+  RegionKernels(c10::Device device, cuda::KernelModule module);
   void launch(const GpuRegion& region, const ThreadLayout& layout,
               std::span<const void* const> arguments, std::span<void* const> results) const;
   Result<void> check(const GpuRegion& region) const;
 
-  KernelModule module_;
+  c10::Device device_;
+  cuda::KernelModule module_;
   void* join_chunks_;
   std::map<const Kernel*, void*> functions_;
 };

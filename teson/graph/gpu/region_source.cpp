@@ -8,7 +8,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-#include "teson/graph/gpu/arithmetic.h"
+#include "teson/cuda/arithmetic.h"
 #include "teson/graph/gpu/gpu_region.h"
 #include "teson/graph/internal/index.h"
 
@@ -215,7 +215,7 @@ class Emitter {
     __syncthreads();
     {0} = fold<{1}>(shares + (threadIdx.x - lane), {2});
 )",
-                       name, is_max, std::min(layout_.lanes, fold_lanes));
+                       name, is_max, std::min(layout_.lanes, cuda::fold_lanes));
   }
 
   void emit_result(const Step& step) {

@@ -29,10 +29,10 @@ done
     esac
     echo "__attribute__((weak)) int $name() { return mock_$body(); }"
   done
-  # teson-worker links the real NCCL, which would precede the stand-in. These pass on any arguments.
+  # teson-worker links the real NCCL and NVTX, which would precede the stand-ins. These pass on any arguments.
   echo '#include <dlfcn.h>'
   echo 'typedef struct { char bytes[128]; } Id;'
-  for name in nccl{GetUniqueId,Comm{InitRankConfig,GetAsyncError,Abort},Group{Start,End},Send,Recv,AllGather}; do
+  for name in nccl{GetUniqueId,Comm{InitRankConfig,GetAsyncError,Abort},Group{Start,End},Send,Recv,AllGather} nvtxRange{PushA,Pop}; do
     echo "int $name(long a, long b, long c, long d, long e, long f, Id id) {
       static __typeof__($name)* call;
       if (!call) call = dlsym(dlopen(\"libmock_operators.so\", RTLD_NOW), \"$name\");

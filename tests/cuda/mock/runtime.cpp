@@ -309,8 +309,27 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, std::size_t bytes, cudaM
 cudaError_t cudaMemcpy(void* to, const void* from, std::size_t bytes, cudaMemcpyKind kind) {
   return cudaMemcpyAsync(to, from, bytes, kind, nullptr), cudaStreamSynchronize(nullptr);
 }
-cudaError_t cudaMemsetAsync(void*, int, std::size_t, cudaStream_t) {
-  return launch(nullptr, {});
+cudaError_t cudaMemcpy2DAsync(void* to, std::size_t to_pitch, const void* from,
+                              std::size_t from_pitch, std::size_t width, std::size_t rows,
+                              cudaMemcpyKind, cudaStream_t stream) {
+  if (mock::rehearsal() != Rehearsal::none) throw mock::NeedsDevice();
+  if (width > to_pitch || width > from_pitch) return cudaErrorInvalidPitchValue;
+  ++mock_cuda_counts.launches;
+  for (std::size_t row = 0; row < rows && !mock::is_hollow(to); ++row) {
+    const void* const source = static_cast<const char*>(from) + row * from_pitch;
+    const void* const target = static_cast<char*>(to) + row * to_pitch;
+    queue_access(number_of(stream), {source, width, false, "cudaMemcpy2D"});
+    queue_access(number_of(stream), {target, width, true, "cudaMemcpy2D"});
+    std::memcpy(backing_memory(target), backing_memory(source), width);
+  }
+  return status();
+}
+cudaError_t cudaMemsetAsync(void* to, int value, std::size_t bytes, cudaStream_t stream) {
+  ++mock_cuda_counts.launches;
+  if (mock::rehearsal() != Rehearsal::none || mock::is_hollow(to)) return status();
+  queue_access(number_of(stream), {to, bytes, true, "cudaMemset"});
+  std::memset(backing_memory(to), value, bytes);
+  return status();
 }
 
 // Streams and events. Work runs at once, and the race detector checks its order.

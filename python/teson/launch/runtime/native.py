@@ -88,10 +88,27 @@ class Script(ctypes.Structure):
     _fields_ = list(CALLBACKS.items())
 
 
+# The members of cuda::TorchCalls, in its order. A stream is a pointer.
+TORCH_CALLS = {
+    "current_stream": CFUNCTYPE(c_pointer),
+    "new_stream": CFUNCTYPE(c_pointer, c_bool),
+    "allocate": CFUNCTYPE(c_pointer, c_size_t, c_bool, c_pointer, POINTER(c_pointer)),
+    "free": CFUNCTYPE(None, c_pointer),
+    "add": CFUNCTYPE(None, c_pointer, c_pointer, c_int64, c_pointer),
+    "digest_rows": CFUNCTYPE(
+        None, c_pointer, c_pointer, c_pointer, c_int64, c_int64, c_pointer, c_pointer
+    ),
+}
+
+
+class TorchCalls(ctypes.Structure):
+    _fields_ = list(TORCH_CALLS.items())
+
+
 def declare(library: ctypes.CDLL) -> None:
     for name, (result, *arguments) in {
         "attach": (c_char_p, POINTER(c_int), POINTER(c_int), POINTER(c_bool)),
-        "open_device": (c_char_p,),
+        "open_device": (None, POINTER(TorchCalls)),
         "all_gather": (c_char_p, c_char_p),
         "transfer": (None, c_pointer, c_size_t),
         "wait_for_transfers": (None, ctypes.c_bool),

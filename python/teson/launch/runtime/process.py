@@ -17,9 +17,10 @@ from types import FrameType
 from typing import Any, Callable, NoReturn
 
 from teson.common.imports import collect_garbage_rarely
-from teson.common.library import open_library, serve_stacks
+from teson.common.library import serve_stacks
 from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
+from teson.program import LIBRARY
 from teson.replay import replayed_step
 
 from . import native
@@ -37,8 +38,8 @@ _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopI
 class Process:
     """A worker's connection to the controller, its settings, and its place in the run."""
 
-    def __init__(self, with_libtorch: bool) -> None:
-        self.library, self._refusal = open_library(with_libtorch)
+    def __init__(self) -> None:
+        self.library = ctypes.CDLL(str(LIBRARY))
         serve_stacks(self.library)
         native.declare(self.library)
         self.settings: dict[str, Any] = {}
@@ -70,8 +71,6 @@ class Process:
         self.may_not_fit = self.is_first_try = not others_train.value
         self.is_first_worker = self.is_first_try and replica.value == self.shard == 0
         self.output.move_on(0, 0, leads=self.is_first_worker)
-        if self._refusal:
-            self.fail(Refusal(str(self._refusal).partition(", or set train.route")[0]))
 
     def fail(self, error: BaseException) -> NoReturn:
         """Ends the process. Unless a restart might help, that also ends the run."""
@@ -111,6 +110,19 @@ class Process:
             message += " `teson launch --no-deterministic` allows such operators"
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
         raise AssertionError  # That call never returns.
+
+    def callback(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wraps a function for native code to call. An exception cannot cross native frames, so it
+        ends the process."""
+
+        def call(*arguments: Any) -> Any:
+            try:
+                return function(*arguments)
+            except BaseException as error:
+                with self.output.item(is_audit=False):
+                    self.fail(error)
+
+        return call
 
 
 def worker() -> Process:

@@ -29,6 +29,7 @@ from teson.launch.runtime.settings import describe_edits, source_digests
 from teson.launch.state.values import ValueReader, ValueWriter
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
+from teson.launch.tensor.torch_calls import TorchCalls
 
 from . import gpu_memory
 from .rounds import Claims, Item, LaneBuffer, Round, Script, T, Version, Workers
@@ -55,7 +56,7 @@ class Quorum(Workers):
         self._library = process.library
         self._named = set()
         notes.release_waiting()
-        self.device = open_device(self._library.teson_script_open_device().decode())
+        self.device = self._open_device()
         config = process.settings
         self.replicas = config["cluster.replicas"]
         self.shards = config["cluster.shards"]
@@ -84,6 +85,16 @@ class Quorum(Workers):
             raise Refusal(
                 f"a worker sees {count} GPUs; the script must not change which are visible"
             )
+
+    def _open_device(self) -> torch.device:
+        device = torch.device("cpu")
+        self._torch_calls = None  # Native code calls them for as long as the process lives.
+        if self._process.settings["train.device"] == "cuda":
+            kind = "privateuseone" if os.environ.get("TESON_DEVICE_PLUGIN") else "cuda"
+            device = open_device(f"{kind}:{self._library.teson_script_claim_gpu()}")
+            self._torch_calls = TorchCalls(device).table(self._process)
+        self._library.teson_script_open_device(self._torch_calls)
+        return device
 
     def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
         self._memory.begin_step(elements, waves=-(-min(items, self.lanes_max) // self.count))
@@ -303,18 +314,13 @@ class Quorum(Workers):
         return values
 
     def _native_callback(self, name: str) -> Callable[..., None]:
-        """Wraps a method of native.CALLBACKS. An exception cannot cross native frames, so it ends
-        the process."""
+        """Wraps a method of native.CALLBACKS."""
 
         def call(*arguments: Any) -> None:
-            try:
-                if (answer := getattr(self, name)(*arguments)) is not None:
-                    self._library.teson_script_answer(answer, len(answer))
-            except BaseException as error:
-                with self._process.output.item(is_audit=False):
-                    self._process.fail(error)
+            if (answer := getattr(self, name)(*arguments)) is not None:
+                self._library.teson_script_answer(answer, len(answer))
 
-        return call
+        return self._process.callback(call)
 
     def _flat(self, address: int) -> torch.Tensor:
         if address in self._memory.held:

@@ -8,7 +8,7 @@
 #define TESON_KERNEL_FUNCTION inline
 #endif
 
-namespace teson::graph::gpu {
+namespace teson::cuda {
 
 /// A sum across threads has two levels: each of this many threads folds a strided share of the
 /// partial sums, and then their results are folded.
@@ -75,4 +75,4 @@ TESON_KERNEL_FUNCTION Number fold(const Number* values, int count, int stride = 
   return total;
 }
 
-}  // namespace teson::graph::gpu
+}  // namespace teson::cuda

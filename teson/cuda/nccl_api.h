@@ -7,7 +7,7 @@
 
 #include "teson/base/error.h"
 
-namespace teson::engine {
+namespace teson::cuda {
 
 /// The part of NCCL's C API that we call; RCCL's is the same. It moves bytes and never adds.
 /// `make check-cuda` compares these declarations with nccl.h.
@@ -47,8 +47,8 @@ struct NcclApi {
 
   /// "NCCL 2.29.7"
   std::string name() const;
-  /// Finds the library that libtorch has loaded. Fails if there is none, or if it is too old.
+  /// Finds the library that torch has loaded. Fails if there is none, or if it is too old.
   static Result<NcclApi> load();
 };
 
-}  // namespace teson::engine
+}  // namespace teson::cuda

@@ -1,4 +1,4 @@
-#include "teson/engine/device/nccl_transport.h"
+#include "teson/train/gpu/nccl_transport.h"
 
 #include <algorithm>
 #include <array>
@@ -11,11 +11,6 @@
 #include <utility>
 #include <vector>
 
-#include <ATen/detail/CUDAHooksInterface.h>
-#include <ATen/ops/zeros.h>
-#include <ATen/record_function.h>
-#include <c10/core/DeviceGuard.h>
-#include <c10/core/Event.h>
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
@@ -25,16 +20,15 @@
 #include "teson/base/log.h"
 #include "teson/base/world.h"
 #include "teson/comm/command_queue.h"
-#include "teson/engine/devices.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/train/arrays.h"
 #include "teson/train/group.h"
 #include "teson/train/parallel/column.h"
 
-namespace teson::engine {
+namespace teson::train {
 namespace {
 
-using train::connect_max;
+using cuda::NcclApi;
 
 constexpr std::chrono::seconds connect_usual{20};
 // ncclCommAbort can hang beside another communicator (nccl#1013).
@@ -75,7 +69,7 @@ class ConnectReports {
     std::vector<comm::Work> all;
     for (const auto& [peer, work] : works_)
       all.insert(all.end(), {work, peers_.send(own, peer, tag)});
-    return train::wait_all(all);
+    return wait_all(all);
   }
 
  private:
@@ -138,12 +132,12 @@ struct NcclRoots {
   int result = NcclApi::success;
 };
 
-class NcclTransport final : public train::Transport {
+class NcclTransport final : public Transport {
  public:
-  NcclTransport(const NcclApi& api, c10::Device device, comm::Communicator& peers,
-                const std::vector<RankPlace>& places, train::TransportOptions options)
+  NcclTransport(const NcclApi& api, const cuda::Gpu& gpu, comm::Communicator& peers,
+                const std::vector<RankPlace>& places, TransportOptions options)
       : api_(api),
-        device_(device),
+        gpu_(gpu),
         peers_(peers),
         control_(peers.control().lock()),
         options_(std::move(options)),
@@ -152,7 +146,7 @@ class NcclTransport final : public train::Transport {
     for (const RankPlace& place : places)
       hosts_.push_back(place.host);
     // RCCL needs more channels than this to fill its links.
-    if (!at::detail::getCUDAHooks().hasROCM()) config_.max_ctas = plan::nccl_channels_max;
+    if (!gpu.runtime.is_hip) config_.max_ctas = plan::nccl_channels_max;
   }
   ~NcclTransport() override { abort(); }
 
@@ -166,11 +160,11 @@ class NcclTransport final : public train::Transport {
   }
 
   Result<void> connect(const std::vector<NcclRoots>& roots, ConnectReports& reports) {
-    RECORD_USER_SCOPE(doing_);
+    const cuda::NamedRange range(gpu_.runtime, doing_);
     connecting_ = &reports;
     const auto ranks = static_cast<std::size_t>(peers_.size());
-    const at::Tensor greetings =
-        at::zeros({2 * peers_.size()}, at::device(device_).dtype(at::kFloat));
+    const auto greetings = gpu_.allocate<float>(2 * ranks);
+    gpu_.clear(greetings.get(), 2 * ranks * sizeof(float));
     for (std::size_t i = 0; i < links_.size(); ++i) {
       NcclLink& link = links_[i];
       if (link.members.empty()) continue;
@@ -180,10 +174,10 @@ class NcclTransport final : public train::Transport {
           settle(api_.comm_init_rank_config(&link.comm, static_cast<int>(link.members.size()),
                                             root.ids[i], link.rank_of(peers_.rank()), &config_)));
     }
-    train::Exchange exchange{.name = doing_};
+    Exchange exchange{.name = doing_};
     for (int peer = 0; peer < peers_.size(); ++peer) {
       if (peer == peers_.rank() || !options_.talks_to(peer)) continue;
-      float* const place = greetings.mutable_data_ptr<float>() + peer;
+      float* const place = greetings.get() + peer;
       exchange.send({place, 1}, peer);
       exchange.receive({place + ranks, 1}, peer);
     }
@@ -197,7 +191,7 @@ class NcclTransport final : public train::Transport {
   bool is_asynchronous() const override { return true; }
 
   // All ranks use their links in the same order, so none waits for a peer that is on the other.
-  Result<void> run(const train::Exchange& exchange) override {
+  Result<void> run(const Exchange& exchange) override {
     if (ended_) return fail(*ended_);
     for (const NcclLink& link : links_) {
       const auto is_on_link = [&](const auto& transfer) {
@@ -207,7 +201,7 @@ class NcclTransport final : public train::Transport {
           std::ranges::none_of(exchange.receives, is_on_link))
         continue;
       TESON_TRY_VOID(run_group(exchange.name, [&](void* stream, const auto& note) {
-        const auto post = [&](auto call, const train::Exchange::Transfer& transfer) {
+        const auto post = [&](auto call, const Exchange::Transfer& transfer) {
           if (!is_on_link(transfer)) return;
           TESON_CHECK(std::ranges::binary_search(link.members, transfer.peer), transfer.peer);
           note(call(transfer.data.data(), transfer.data.size_bytes(), NcclApi::uint8,
@@ -240,9 +234,8 @@ class NcclTransport final : public train::Transport {
 
   Result<void> wait() override {
     if (ended_) return fail(*ended_);
-    c10::Event idle(device_.type());
-    idle.record(current_stream(device_));
-    return poll([&] { return idle.query(); });
+    const cuda::Event idle(gpu_.runtime, gpu_.stream());
+    return poll([&] { return idle.has_passed(); });
   }
 
   Result<void> check() override { return ended_ ? fail(*ended_) : settle(NcclApi::success); }
@@ -260,8 +253,8 @@ class NcclTransport final : public train::Transport {
   Result<void> run_group(const char* name, const Calls& calls) {
     if (ended_) return fail(*ended_);
     doing_ = name;
-    RECORD_USER_SCOPE(doing_);
-    void* const stream = current_stream(device_).native_handle();
+    const cuda::NamedRange range(gpu_.runtime, doing_);
+    void* const stream = gpu_.stream();
     int result = api_.group_start();
     const auto note = [&](int next) { result = is_error(result) ? result : next; };
     calls(stream, note);
@@ -349,10 +342,10 @@ class NcclTransport final : public train::Transport {
   }
 
   NcclApi api_;
-  c10::Device device_;
+  cuda::Gpu gpu_;
   comm::Communicator& peers_;
   std::shared_ptr<comm::CommandQueue> control_;
-  train::TransportOptions options_;
+  TransportOptions options_;
   NcclApi::Config config_;
   NcclLinks links_;
   std::vector<std::uint64_t> hosts_;
@@ -365,16 +358,15 @@ class NcclTransport final : public train::Transport {
 
 }  // namespace
 
-Result<std::unique_ptr<train::Transport>> nccl_transport(const NcclApi& api, c10::Device device,
-                                                         comm::Communicator& peers,
-                                                         const train::TransportOptions& options) {
-  const c10::DeviceGuard guard(device);
-  TESON_TRY(const auto places,
-            train::gather_values(peers, RankPlace{hash64(host_name()), options.rail}));
-  auto transport = std::make_unique<NcclTransport>(api, device, peers, places, options);
-  TESON_TRY(const auto roots, train::gather_values(peers, transport->make_roots()));
+Result<std::unique_ptr<Transport>> nccl_transport(const NcclApi& api, const cuda::Gpu& gpu,
+                                                  comm::Communicator& peers,
+                                                  const TransportOptions& options) {
+  gpu.runtime.select();
+  TESON_TRY(const auto places, gather_values(peers, RankPlace{hash64(host_name()), options.rail}));
+  auto transport = std::make_unique<NcclTransport>(api, gpu, peers, places, options);
+  TESON_TRY(const auto roots, gather_values(peers, transport->make_roots()));
   ConnectReports reports(peers);
-  const Result<void> connected = train::attempt([&] { return transport->connect(roots, reports); });
+  const Result<void> connected = attempt([&] { return transport->connect(roots, reports); });
   TESON_TRY_VOID(reports.exchange(connected.has_value()));
   const std::optional<int> failed = reports.failed_peer();
   if (connected && !failed) return transport;
@@ -387,4 +379,4 @@ Result<std::unique_ptr<train::Transport>> nccl_transport(const NcclApi& api, c10
   return fail(error);
 }
 
-}  // namespace teson::engine
+}  // namespace teson::train

@@ -1,18 +1,17 @@
-#include "teson/engine/device/nccl_api.h"
+#include "teson/cuda/nccl_api.h"
 
 #include <string>
 
 #include <fmt/format.h>
 
-#include "teson/base/shared_library.h"
+#include "teson/cuda/runtime.h"
 
-namespace teson::engine {
+namespace teson::cuda {
 
 Result<NcclApi> NcclApi::load() {
-  // Earlier versions can hang when a non-blocking communicator is aborted.
   constexpr int version_min = 22600;
   NcclApi api;
-  SharedLibrary loaded;
+  SharedLibrary loaded = torch_library("ncclGetVersion");
   loaded.find(api.get_version, "ncclGetVersion");
   loaded.find(api.get_error_string, "ncclGetErrorString");
   loaded.find(api.get_unique_id, "ncclGetUniqueId");
@@ -24,12 +23,14 @@ Result<NcclApi> NcclApi::load() {
   loaded.find(api.send, "ncclSend");
   loaded.find(api.recv, "ncclRecv");
   loaded.find(api.all_gather, "ncclAllGather");
-  if (const auto found = loaded.found_all(); !found)
-    return fail(found.error().in("libtorch loads no NCCL or RCCL"));
+  if (api.get_version == nullptr) return fail(ErrorKind::failed, "torch loads no NCCL or RCCL");
   if (api.get_version(&api.version) != success || api.version < version_min) {
-    return fail(ErrorKind::failed, fmt::format("NCCL or RCCL has version {}, expected {} or later",
-                                               api.version, version_min));
+    return fail(ErrorKind::failed,
+                api.name() +
+                    " is too old: before 2.26, NCCL and RCCL can hang when a "
+                    "failed transfer is aborted. Install a torch with a newer one");
   }
+  TESON_TRY_VOID(loaded.found_all());
   return api;
 }
 
@@ -37,4 +38,4 @@ std::string NcclApi::name() const {
   return fmt::format("NCCL {}.{}.{}", version / 10000, version / 100 % 100, version % 100);
 }
 
-}  // namespace teson::engine
+}  // namespace teson::cuda

@@ -2,25 +2,24 @@
 
 #include <memory>
 
-#include <c10/core/Device.h>
-
 #include "teson/base/error.h"
 #include "teson/comm/communicator.h"
-#include "teson/engine/device/nccl_api.h"
+#include "teson/cuda/gpu.h"
+#include "teson/cuda/nccl_api.h"
 #include "teson/train/parallel/transport.h"
 
-namespace teson::engine {
+namespace teson::train {
 
 /// A collective: non-blocking NCCL communicators for the ranks of `peers`, each on a GPU of its
-/// own. Errors are those of train::Arrays::connect.
+/// own. Errors are those of Arrays::connect.
 ///
 /// One communicator carries what stays on the host, and one what leaves it on this rank's rail. In
 /// a single one, NCCL would give all of a host's peers the same one or two channels.
 ///
 /// Only the calling thread ever calls NCCL. It polls, and aborts NCCL as soon as `peers` is
 /// aborted. If that abort hangs, the process exits.
-Result<std::unique_ptr<train::Transport>> nccl_transport(const NcclApi& api, c10::Device device,
-                                                         comm::Communicator& peers,
-                                                         const train::TransportOptions& options);
+Result<std::unique_ptr<Transport>> nccl_transport(const cuda::NcclApi& api, const cuda::Gpu& gpu,
+                                                  comm::Communicator& peers,
+                                                  const TransportOptions& options);
 
-}  // namespace teson::engine
+}  // namespace teson::train

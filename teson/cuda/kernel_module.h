@@ -7,11 +7,10 @@
 #include <string_view>
 #include <vector>
 
-#include <c10/core/Device.h>
-
 #include "teson/base/error.h"
+#include "teson/cuda/runtime.h"
 
-namespace teson::graph::gpu {
+namespace teson::cuda {
 
 /// The text of arithmetic.h and prelude.cu, which precedes every source.
 extern const std::string_view kernel_prelude;
@@ -24,35 +23,36 @@ struct CompiledKernels {
 /// log reports each kernel's registers and spills. For `make check-cuda`.
 Result<CompiledKernels> compile_for(const std::string& architecture, std::string_view source);
 
-/// Kernels compiled at run time, by the NVRTC or hipRTC that came with libtorch. They stay loaded
-/// until the process ends. A device plugin exports NVRTC's and the CUDA driver's functions.
+/// The error by which the controller knows that a new run should do without fused kernels.
+Error unusable(std::string_view reason);
+
+/// Kernels compiled at run time, by the NVRTC or hipRTC that came with torch. They stay loaded
+/// until the process ends.
 class KernelModule {
  public:
   /// Fails with the compiler's first error, or names the library that is missing. All functions
   /// throw what the driver refuses.
-  static Result<KernelModule> load(c10::Device device, std::string_view source);
+  static Result<KernelModule> load(const Runtime& gpu, std::string_view source);
 
   void* function(const std::string& name) const;
-  /// Queues a kernel on the current stream. `parameters` point to its arguments.
-  void launch(void* function, std::int64_t blocks, int threads,
+  /// Queues a kernel on the stream. `parameters` point to its arguments.
+  void launch(Stream stream, void* function, std::int64_t blocks, int threads,
               std::span<const void* const> parameters) const;
   /// The arguments must have exactly the types of the kernel's parameters.
   template <typename... Arguments>
-  void call(void* function, std::int64_t blocks, int threads, const Arguments&... arguments) const {
+  void call(Stream stream, void* function, std::int64_t blocks, int threads,
+            const Arguments&... arguments) const {
     const void* const parameters[] = {static_cast<const void*>(&arguments)...};
-    launch(function, blocks, threads, parameters);
+    launch(stream, function, blocks, threads, parameters);
   }
-
-  c10::Device device() const { return device_; }
 
  private:
   struct Driver;
-  explicit KernelModule(c10::Device device) : device_(device) {}
+  explicit KernelModule(const Runtime& gpu) : gpu_(gpu) {}
 
-  c10::Device device_;
+  Runtime gpu_;
   std::shared_ptr<const Driver> driver_;
-  void* context_ = nullptr;  // null under HIP, where the current device is enough
   void* module_ = nullptr;
 };
 
-}  // namespace teson::graph::gpu
+}  // namespace teson::cuda

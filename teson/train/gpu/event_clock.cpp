@@ -1,32 +1,30 @@
-#include "teson/engine/device/event_clock.h"
+#include "teson/train/gpu/event_clock.h"
 
 #include <algorithm>
 #include <chrono>
 #include <deque>
 #include <exception>
+#include <optional>
 #include <thread>
 #include <vector>
 
-#include <c10/core/Event.h>
-
 #include "teson/base/log.h"
-#include "teson/engine/devices.h"
 
-namespace teson::engine {
+namespace teson::train {
 namespace {
 
 class EventClock final : public profile::DeviceClock {
  public:
-  explicit EventClock(c10::Device device) : device_(device), streams_{current_stream(device)} {}
+  explicit EventClock(const cuda::Gpu& gpu) : gpu_(gpu), streams_{gpu.stream()} {}
 
   std::size_t mark() override {
-    Mark& added = marks_.emplace_back(Mark{.event = timing_event()});
+    Mark& added = marks_.emplace_back();
     try {
-      const c10::Stream stream = current_stream(device_);
+      const cuda::Stream stream = gpu_.stream();
       added.stream =
           static_cast<std::size_t>(std::ranges::find(streams_, stream) - streams_.begin());
       if (added.stream == streams_.size()) streams_.push_back(stream);
-      added.event.record(stream);
+      added.event.emplace(gpu_.runtime, stream, with_timing);
     } catch (const std::exception&) {
       // The step meets the same error, and reports it.
       is_broken_ = true;
@@ -40,17 +38,17 @@ class EventClock final : public profile::DeviceClock {
     try {
       // Events only know their distances. The last one ties them to the host's clock.
       const Instant deadline = now() + patience;
-      c10::Event last = timing_event();
-      last.record(streams_.front());
+      const cuda::Event last(gpu_.runtime, streams_.front(), with_timing);
       // Unlike synchronize(), polling can give up.
-      while (!last.query()) {
+      while (!last.has_passed()) {
         if (now() > deadline) return times;
         std::this_thread::yield();
       }
       const Instant end = now();
       for (std::size_t i = 0; i < marks_.size(); ++i) {
-        if (!marks_[i].event.query()) continue;
-        const std::chrono::duration<double, std::milli> before(marks_[i].event.elapsedTime(last));
+        if (!marks_[i].event->has_passed()) continue;
+        const std::chrono::duration<double, std::milli> before(
+            marks_[i].event->milliseconds_until(last));
         times[i] = Reached{end - std::chrono::duration_cast<Duration>(before), marks_[i].stream};
       }
     } catch (const std::exception& error) {
@@ -60,28 +58,22 @@ class EventClock final : public profile::DeviceClock {
   }
 
  private:
+  static constexpr unsigned with_timing = 0;  // cudaEventDefault
   struct Mark {
-    c10::Event event;
+    std::optional<cuda::Event> event;
     std::size_t stream = 0;
   };
 
-  // With libtorch's default flag, CUDA's events have no time.
-  // Newer releases call this one TIMING.
-#pragma GCC diagnostic push
-#pragma GCC diagnostic ignored "-Wdeprecated-declarations"
-  c10::Event timing_event() const { return {device_.type(), c10::EventFlag::BACKEND_DEFAULT}; }
-#pragma GCC diagnostic pop
-
-  c10::Device device_;
-  std::vector<c10::Stream> streams_;
+  cuda::Gpu gpu_;
+  std::vector<cuda::Stream> streams_;
   std::deque<Mark> marks_;
   bool is_broken_ = false;
 };
 
 }  // namespace
 
-std::unique_ptr<profile::DeviceClock> event_clock(c10::Device device) {
-  return std::make_unique<EventClock>(device);
+std::unique_ptr<profile::DeviceClock> event_clock(const cuda::Gpu& gpu) {
+  return std::make_unique<EventClock>(gpu);
 }
 
-}  // namespace teson::engine
+}  // namespace teson::train

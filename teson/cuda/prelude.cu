@@ -1,7 +1,7 @@
 // What all kernels share. It follows arithmetic.h, and is valid CUDA and HIP without any header.
 // Kernels use neither atomics nor warp intrinsics, so their bits do not depend on the GPU.
 
-using namespace teson::graph::gpu;
+using namespace teson::cuda;
 using bf16 = unsigned short;
 
 // Every access to global memory goes through this, so that the test device can follow it.

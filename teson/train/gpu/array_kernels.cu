@@ -1,4 +1,4 @@
-// The kernels of ArrayKernels. They follow graph/gpu/prelude.cu, and assume no alignment.
+// The kernels of ArrayKernels. They follow cuda/prelude.cu, and assume no alignment.
 
 constexpr int threads = 256;
 
@@ -67,7 +67,7 @@ extern "C" __global__ void __launch_bounds__(threads)
   if (threadIdx.x == 0) store(sums + blockIdx.x, fold<false>(partial, threads));
 }
 
-// The hash of digest_of_words. `keys` are those of the words, then of their upper halves.
+// The hash that digest_keys describes. `keys` are those of the words, then of their upper halves.
 extern "C" __global__ void __launch_bounds__(threads)
     digest(const Piece* __restrict__ pieces, unsigned long* __restrict__ digests,
            const unsigned long* __restrict__ keys, long words_max) {

@@ -1,4 +1,4 @@
-#include "teson/engine/device/choose_transport.h"
+#include "teson/train/gpu/choose_transport.h"
 
 #include <algorithm>
 #include <cstdint>
@@ -6,13 +6,13 @@
 #include <string_view>
 
 #include "teson/base/hash.h"
+#include "teson/base/host_name.h"
 #include "teson/base/log.h"
-#include "teson/engine/device/nccl_transport.h"
-#include "teson/engine/devices.h"
+#include "teson/train/gpu/nccl_transport.h"
 #include "teson/train/group.h"
 #include "teson/train/parallel/staged_transport.h"
 
-namespace teson::engine {
+namespace teson::train {
 namespace {
 
 bool is_staging_asked_for() {
@@ -23,28 +23,28 @@ bool is_staging_asked_for() {
 }  // namespace
 
 bool prefers_nccl() {
-  return !is_staging_asked_for() && NcclApi::load();
+  return !is_staging_asked_for() && cuda::NcclApi::load();
 }
 
-Result<std::unique_ptr<train::Transport>> choose_transport(c10::Device device,
-                                                           train::Arrays& arrays,
-                                                           comm::Communicator& peers,
-                                                           const train::TransportOptions& options) {
+Result<std::unique_ptr<Transport>> choose_transport(const cuda::Gpu& gpu, Arrays& arrays,
+                                                    comm::Communicator& peers,
+                                                    const TransportOptions& options) {
   constexpr std::size_t pinned_elements = std::size_t{8} << 20;
   constexpr std::uint64_t wants_staging = 0;
   const bool is_asked = is_staging_asked_for();
-  const auto api = NcclApi::load();
+  const auto api = cuda::NcclApi::load();
   if (!api && !is_asked) log_warning("nccl", "{}; using host staging", api.error().message);
 
-  const std::uint64_t own = api && !is_asked ? hash64(device_identity(device)) : wants_staging;
-  TESON_TRY(auto gpus, train::gather_values(peers, own));
+  const std::string identity = host_name() + " " + gpu.runtime.bus_id(gpu.runtime.device);
+  const std::uint64_t own = api && !is_asked ? hash64(identity) : wants_staging;
+  TESON_TRY(auto gpus, gather_values(peers, own));
   std::ranges::sort(gpus);
   if (gpus.front() != wants_staging) {
     if (std::ranges::adjacent_find(gpus) == gpus.end())
-      return nccl_transport(*api, device, peers, options);
+      return nccl_transport(*api, gpu, peers, options);
     log_warning("nccl", "two workers share a GPU, which NCCL refuses; using host staging");
   }
-  return train::staged_transport(peers, arrays, pinned_elements);
+  return staged_transport(peers, arrays, pinned_elements);
 }
 
-}  // namespace teson::engine
+}  // namespace teson::train

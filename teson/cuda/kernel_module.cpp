@@ -1,16 +1,10 @@
-#include "teson/graph/gpu/kernel_module.h"
+#include "teson/cuda/kernel_module.h"
 
-#include <cstdlib>
-#include <stdexcept>
-
-#include <ATen/detail/CUDAHooksInterface.h>
-#include <c10/core/DeviceGuard.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
 #include <fmt/format.h>
 
-#include "teson/base/shared_library.h"
+#include "teson/job/config.h"
 
-namespace teson::graph::gpu {
+namespace teson::cuda {
 namespace {
 
 // PyTorch's own builds depend on their run-time compiler.
@@ -75,16 +69,12 @@ struct KernelModule::Driver {
   int (*launch)(void* function, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned,
                 unsigned shared_bytes, void* stream, const void* const* parameters,
                 void** extra) = nullptr;
-  int (*get_device)(int* device, int number) = nullptr;
-  int (*get_attribute)(int* value, int attribute, int device) = nullptr;
-  int (*retain_context)(void** context, int device) = nullptr;
-  int (*set_context)(void* context) = nullptr;
 
   void check(int status, std::string_view what) const {
     if (status == 0) return;
     const char* text = nullptr;
     error_string(status, &text);
-    throw std::runtime_error(
+    throw DeviceError(
         fmt::format("{}: {} ({})", what, text != nullptr ? text : "unknown error", status));
   }
 };
@@ -97,42 +87,35 @@ Result<CompiledKernels> compile_for(const std::string& architecture, std::string
                  source);
 }
 
-Result<KernelModule> KernelModule::load(c10::Device device, std::string_view source) {
-  const bool is_hip = device.is_cuda() && at::detail::getCUDAHooks().hasROCM();
-  const char* const plugin = device.is_cuda() ? nullptr : std::getenv("TESON_DEVICE_PLUGIN");
-  SharedLibrary library({plugin != nullptr ? plugin
-                         : is_hip          ? "libtorch_hip.so"
-                                           : "libcuda.so.1"},
-                        is_hip ? "hipDeviceGet" : "cuDeviceGet");
+Error unusable(std::string_view reason) {
+  return {ErrorKind::invalid, fmt::format("the fused kernels cannot be used: {}; {}", reason,
+                                          job::fused_kernels_advice)};
+}
+
+Result<KernelModule> KernelModule::load(const Runtime& gpu, std::string_view source) {
+  const bool is_hip = gpu.is_hip, has_plugin = device_plugin() != nullptr;
+  const char* const symbol = is_hip ? "hipModuleLoadData" : "cuModuleLoadData";
+  SharedLibrary library =
+      is_hip || has_plugin ? torch_library(symbol) : SharedLibrary({"libcuda.so.1"}, symbol);
   const auto api = std::make_shared<Driver>();
   library.find(api->error_string, is_hip ? "hipDrvGetErrorString" : "cuGetErrorString");
-  library.find(api->load_module, is_hip ? "hipModuleLoadData" : "cuModuleLoadData");
+  library.find(api->load_module, symbol);
   library.find(api->get_function, is_hip ? "hipModuleGetFunction" : "cuModuleGetFunction");
   library.find(api->launch, is_hip ? "hipModuleLaunchKernel" : "cuLaunchKernel");
-  if (!is_hip) {
-    library.find(api->get_device, "cuDeviceGet");
-    library.find(api->get_attribute, "cuDeviceGetAttribute");
-    library.find(api->retain_context, "cuDevicePrimaryCtxRetain");
-    library.find(api->set_context, "cuCtxSetCurrent");
-  }
   TESON_TRY_VOID(library.found_all());
-  const c10::DeviceGuard guard(device);
-  KernelModule made(device);
+  gpu.select();
+  KernelModule made(gpu);
   made.driver_ = api;
   std::vector<std::string> options;  // hipRTC compiles for the current device by itself
   if (!is_hip) {
-    constexpr int capability_major = 75, capability_minor = 76;  // CUdevice_attribute
-    int handle = 0, major = 0, minor = 0;
-    api->check(api->get_device(&handle, device.index()), "finding the GPU");
-    api->check(api->get_attribute(&major, capability_major, handle), "finding the GPU");
-    api->check(api->get_attribute(&minor, capability_minor, handle), "finding the GPU");
-    api->check(api->retain_context(&made.context_, handle), "opening the GPU's context");
-    api->check(api->set_context(made.context_), "opening the GPU's context");
+    constexpr int capability_major = 75, capability_minor = 76;  // cudaDeviceAttr
+    int major = 0, minor = 0;
+    gpu.call(gpu.device_get_attribute, &major, capability_major, gpu.device);
+    gpu.call(gpu.device_get_attribute, &minor, capability_minor, gpu.device);
     options.push_back(fmt::format("--gpu-architecture=sm_{}{}", major, minor));
   }
-  TESON_TRY(
-      const CompiledKernels compiled,
-      compile(plugin != nullptr ? library : compiler_library(is_hip), is_hip, options, source));
+  TESON_TRY(const CompiledKernels compiled,
+            compile(has_plugin ? library : compiler_library(is_hip), is_hip, options, source));
   api->check(api->load_module(&made.module_, compiled.binary.data()), "loading kernels");
   return made;
 }
@@ -143,18 +126,14 @@ void* KernelModule::function(const std::string& name) const {
   return found;
 }
 
-void KernelModule::launch(void* function, std::int64_t blocks, int threads,
+void KernelModule::launch(Stream stream, void* function, std::int64_t blocks, int threads,
                           std::span<const void* const> parameters) const {
   if (blocks == 0) return;
-  const c10::DeviceGuard guard(device_);
-  // libtorch makes the context current only in threads that have called CUDA's runtime.
-  if (context_ != nullptr) driver_->check(driver_->set_context(context_), "launching a kernel");
-  void* const stream =
-      c10::impl::VirtualGuardImpl(device_.type()).getStream(device_).native_handle();
+  gpu_.select();
   driver_->check(
       driver_->launch(function, static_cast<unsigned>(blocks), 1, 1, static_cast<unsigned>(threads),
                       1, 1, 0, stream, parameters.data(), nullptr),
       "launching a kernel");
 }
 
-}  // namespace teson::graph::gpu
+}  // namespace teson::cuda

@@ -1,0 +1,80 @@
+"""What native code needs from the script's torch on a GPU (cuda::TorchCalls in teson/cuda/gpu.h).
+
+Native code links no libtorch, whose ABI changes with every release. It calls CUDA or HIP itself
+for copies, events and its own kernels, and this module for the rest.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from teson.common.devices import tensor_at
+from teson.launch.runtime import native
+from teson.launch.runtime.process import Process
+
+
+class TorchCalls:
+    """A stream is given as its native handle, which is None for the default stream."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._backend: Any = getattr(torch, device.type)
+        self._side_streams: dict[int | None, torch.Stream] = {}
+        self._memory: dict[int, torch.Tensor] = {}
+
+    def table(self, process: Process) -> native.TorchCalls:
+        calls = native.TORCH_CALLS.items()
+        return native.TorchCalls(
+            *(kind(process.callback(getattr(self, name))) for name, kind in calls)
+        )
+
+    def current_stream(self) -> int:
+        return self._backend.current_stream(self._device).cuda_stream
+
+    def new_stream(self, has_high_priority: bool) -> int:
+        stream = self._backend.Stream(self._device, priority=-1 if has_high_priority else 0)
+        self._side_streams[stream.cuda_stream] = stream
+        return stream.cuda_stream
+
+    def allocate(self, size: int, is_pinned: bool, stream: int | None, owner: Any) -> int:
+        device = "cpu" if is_pinned else self._device
+        with self._on(stream):
+            memory = torch.empty(size, dtype=torch.uint8, device=device, pin_memory=is_pinned)
+        owner[0] = id(memory)
+        self._memory[id(memory)] = memory
+        return memory.data_ptr()
+
+    def free(self, owner: int) -> None:
+        del self._memory[owner]
+
+    def add(self, left: int, right: int, elements: int, stream: int | None) -> None:
+        total = tensor_at(left, elements, torch.float32, self._device)
+        with self._on(stream):
+            total.add_(tensor_at(right, elements, torch.float32, self._device))
+
+    def digest_rows(
+        self,
+        words: int,
+        scratch: int,
+        keys: int,
+        rows: int,
+        width: int,
+        digests: int,
+        stream: int | None,
+    ) -> None:
+        key = self._integers(keys, 2, width)
+        whole = self._integers(words, rows, width)
+        upper = self._integers(scratch, rows, width)
+        with self._on(stream):
+            upper.copy_(whole).bitwise_right_shift_(32).mul_(key[1])
+            whole.mul_(key[0]).add_(upper)
+            self._integers(digests, rows, 1).copy_(whole.sum(-1, keepdim=True))
+
+    def _integers(self, address: int, rows: int, width: int) -> torch.Tensor:
+        return tensor_at(address, rows * width, torch.int64, self._device).view(rows, width)
+
+    def _on(self, stream: int | None) -> Any:
+        """Any stream but those of `new_stream` is torch's current one already."""
+        return self._backend.stream(self._side_streams.get(stream))

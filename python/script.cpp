@@ -20,6 +20,7 @@
 #include "python/engines/transfers.h"
 #include "teson/base/host_name.h"
 #include "teson/cuda/claims.h"
+#include "teson/cuda/nccl_api.h"
 #include "teson/job/resources.h"
 #include "teson/train/step/lane_memory.h"
 #include "teson/worker/script_rank.h"
@@ -104,6 +105,9 @@ struct PythonScript final : train::Script, train::LaneMemory {
     return {buffer, calls->free_buffer};
   }
 
+  void warn(const std::string& text) {
+    rank.print({.place = {}, .is_error = true, .text = "teson: " + text});
+  }
   [[noreturn]] void exit(const Error& error) { rank.exit({error.kind, error.message + note}); }
 
   // An injected fault, or a lack of memory, is thrown.
@@ -167,14 +171,19 @@ TESON_EXPORT void teson_script_open_device(const cuda::TorchCalls* torch) {
   auto& self = script();
   self.arrays = torch == nullptr ? train::host_arrays({})
                                  : self.or_exit([=] { return script_gpu_arrays(*torch); });
+  const job::WorkerOrder& order = self.rank.order();
+  if (torch != nullptr && order.replica == 0 && order.shard == 0 && !order.others_train) {
+    const job::ClusterSection& mesh = self.rank.config().cluster;
+    if (const auto nccl = cuda::NcclApi::load(); !nccl && mesh.replicas * mesh.shards > 1)
+      self.warn(nccl.error().message);
+  }
   if (const train::Group& group = self.rank.group(); group.size() > 1) {
     self.exchange =
         self.or_exit([&] { return train::ShardExchange::connect(group, *self.arrays); });
     if (self.exchange->stages_through_host() && group.leads()) {
-      self.rank.print({.place = {},
-                       .is_error = true,
-                       .text = "teson: the shards exchange tensors through host memory, which is "
-                               "much slower than NCCL (docs/guides/gpu.md)"});
+      self.warn(
+          "the shards exchange tensors through host memory, which is much slower than NCCL "
+          "(docs/guides/gpu.md)");
     }
   }
 }

@@ -13,8 +13,8 @@ bool has_gpu_driver();
 /// The file that checks or lists GPUs with a script's own torch.
 std::string gpu_check_script();
 
-/// What `teson-worker devices` prints. If that finds no GPU or cannot run, as beside another release
-/// of torch, then the torch of `python` is asked, unless `python` is empty.
+/// What `teson-worker devices` prints. If that finds no GPU or cannot run, as beside another
+/// release of torch, then the torch of `python` is asked, unless `python` is empty.
 Result<std::string> describe_gpus(const std::string& python);
 
 /// What `teson-worker devices` prints of this node; empty if that cannot be had.

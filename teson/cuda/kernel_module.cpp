@@ -7,10 +7,12 @@
 namespace teson::cuda {
 namespace {
 
-// PyTorch's own builds depend on their run-time compiler.
+// Most builds of torch have loaded their run-time compiler already.
 SharedLibrary compiler_library(bool is_hip) {
-  if (is_hip) return {{"libtorch_hip.so", "libhiprtc.so"}, "hiprtcCreateProgram"};
-  return {{"libtorch_cuda.so", "libnvrtc.so.13", "libnvrtc.so.12"}, "nvrtcCreateProgram"};
+  const char* const symbol = is_hip ? "hiprtcCreateProgram" : "nvrtcCreateProgram";
+  if (SharedLibrary loaded = torch_library(symbol); loaded.found_all()) return loaded;
+  if (is_hip) return {{"libhiprtc.so"}, symbol};
+  return {{"libnvrtc.so.13", "libnvrtc.so.12"}, symbol};
 }
 
 std::string first_error(const std::string& log) {
@@ -93,10 +95,11 @@ Error unusable(std::string_view reason) {
 }
 
 Result<KernelModule> KernelModule::load(const Runtime& gpu, std::string_view source) {
-  const bool is_hip = gpu.is_hip, has_plugin = device_plugin() != nullptr;
+  const bool is_hip = gpu.is_hip;
   const char* const symbol = is_hip ? "hipModuleLoadData" : "cuModuleLoadData";
-  SharedLibrary library =
-      is_hip || has_plugin ? torch_library(symbol) : SharedLibrary({"libcuda.so.1"}, symbol);
+  SharedLibrary library = is_hip || device_plugin() != nullptr
+                              ? torch_library(symbol)
+                              : SharedLibrary({"libcuda.so.1"}, symbol);
   const auto api = std::make_shared<Driver>();
   library.find(api->error_string, is_hip ? "hipDrvGetErrorString" : "cuGetErrorString");
   library.find(api->load_module, symbol);
@@ -115,7 +118,7 @@ Result<KernelModule> KernelModule::load(const Runtime& gpu, std::string_view sou
     options.push_back(fmt::format("--gpu-architecture=sm_{}{}", major, minor));
   }
   TESON_TRY(const CompiledKernels compiled,
-            compile(has_plugin ? library : compiler_library(is_hip), is_hip, options, source));
+            compile(compiler_library(is_hip), is_hip, options, source));
   api->check(api->load_module(&made.module_, compiled.binary.data()), "loading kernels");
   return made;
 }

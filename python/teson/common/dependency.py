@@ -42,6 +42,14 @@ class Dependency(NamedTuple):
             for name in self.members(owner):
                 self._find(owner, name)
 
+    def is_met(self) -> bool:
+        """Whether all names exist. It is for names that some supported releases lack."""
+        try:
+            self.check()
+        except type(self.missing("")):
+            return False
+        return True
+
     def members(self, owner: str) -> list[str]:
         """Returns the names that are declared for `owner`, without the mark of a patch."""
         return self.names[owner].replace("=", "").split()

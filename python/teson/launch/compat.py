@@ -42,7 +42,7 @@ PYTHON = Dependency(
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 TORCH = Dependency(
     "torch",
-    "2.8 to 2.13",
+    "2.7 to 2.16",
     {
         "torch": "_foreach_norm _foreach_copy_ _foreach_add_ save= load=",
         "torch:Tensor": "_version _backward_hooks _post_accumulate_grad_hooks grad=",
@@ -67,15 +67,16 @@ TORCH = Dependency(
 )
 TORCH_SHARDED = Dependency(
     "torch",
-    "2.8 to 2.13",
+    "2.7 to 2.16",
     {
         "torch:Tensor": "_make_wrapper_subclass",
-        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr _storage_Use_Count "
+        "torch._C": "_current_graph_task_id _set_throw_on_mutable_data_ptr "
         "_will_engine_execute_node _nn _len_torch_dispatch_stack _is_tracing "
         "_are_functorch_transforms_active",
         "torch:UntypedStorage": "_cdata",
         "torch._C:_dynamo.eval_frame": "set_code_exec_strategy _FrameAction _FrameExecStrategy",
-        "torch._C._autograd": "_top_saved_tensors_default_hooks",
+        "torch._C._autograd": "_push_saved_tensors_default_hooks= "
+        "_pop_saved_tensors_default_hooks=",
         "torch._ops:OpOverload": "self._schema self._op_dk",
         "torch.nn:RNNBase": "self._flat_weights self._flat_weight_refs",
         "torch.nn.parameter:_ParameterMeta": "self._is_param",
@@ -85,21 +86,28 @@ TORCH_SHARDED = Dependency(
 )
 TORCH_GPU = Dependency(
     "torch",
-    "2.13",
+    "2.7 to 2.16",
     {
-        "torch._C": "_set_cudnn_benchmark _cuda_init= _are_functorch_transforms_active",
+        "torch._C": "_set_cudnn_benchmark _cuda_init= _are_functorch_transforms_active "
+        "_cuda_getCurrentRawStream",
         "torch.cuda": "_device_count_nvml _device_count_amdsmi",
-        "torch:UntypedStorage": "_swap_data_ptr_",
     },
 )
 TRITON = Dependency(
     "triton",
-    "3.7",
+    "3.3 to 3.9",
     {
-        "triton.runtime.autotuner:Autotuner": "do_bench= check_disk_cache=",
+        "triton.runtime.autotuner:Autotuner": "__init__= self.do_bench",
         "triton.runtime.jit:KernelInterface": "__getitem__=",
     },
 )
+# Older releases lack these, and `teson launch` then does without.
+TORCH_SINCE_2_8 = Dependency(
+    "torch",
+    "2.8 to 2.16",
+    {"torch._C": "_storage_Use_Count", "torch._C._autograd": "_top_saved_tensors_default_hooks"},
+)
+TORCH_SWAPPING = Dependency("torch", "2.13 to 2.16", {"torch:UntypedStorage": "_swap_data_ptr_"})
 BITSANDBYTES = Dependency(
     "bitsandbytes",
     "0.51",
@@ -128,7 +136,7 @@ TORCHDATA = Dependency(
 )
 DYNAMO = Dependency(
     "torch",
-    "2.8 to 2.13",
+    "2.7 to 2.16",
     {
         "torch._C": "_construct_storage_from_data_pointer _DisableFuncTorch",
         "torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit= "

@@ -20,12 +20,14 @@ constexpr Duration nccl_answer_max = std::chrono::minutes(2);
 
 // NCCL has no call for this. It logs its choice when it makes a communicator.
 Result<std::string> chosen_network(const std::vector<std::string>& settings) {
-  TESON_TRY(const auto worker, worker_command({"open-nccl"}));
+  const auto worker = worker_command({"open-nccl"});
+  // Its error would advise another torch, which a script does not need.
+  if (!worker) return fail(ErrorKind::failed, "with this torch, only NCCL_DEBUG=INFO shows it");
   std::vector<std::string> command{"/usr/bin/env"};
   for (const auto& words :
        {settings,
         {"NCCL_DEBUG=INFO", "NCCL_DEBUG_SUBSYS=INIT", "NCCL_DEBUG_FILE=/dev/stdout"},
-        worker})
+        *worker})
     command.insert(command.end(), words.begin(), words.end());
   TESON_TRY(const std::string log, output_of(command, "", now() + nccl_answer_max));
   constexpr std::string_view mark = "Using network ";

@@ -16,12 +16,14 @@
 #include "teson/base/clock.h"
 #include "teson/base/file.h"
 #include "teson/cluster/hosts/fabric_check.h"
+#include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/timeouts.h"
 #include "teson/cluster/worker_program.h"
+#include "teson/job/model_kind.h"
 #include "teson/net/own_host.h"
 #include "teson/net/socket.h"
 
@@ -63,9 +65,11 @@ std::string as_if_here(const std::string& agent) {
   return "exec sh -c " + shell_word(fmt::format("{} exec {}", script, agent));
 }
 
-// Such a script does not use our libtorch, so only its own torch can judge the GPUs.
+// The ranks of `teson torchrun` do not use our libtorch, so only their own torch can judge the
+// GPUs. It also judges them for `teson launch` where our worker cannot run.
 std::string admission_python(const HostsWanted& wanted, const job::Config& config) {
-  if (recovery_policy(config).owns_ranks) return "";
+  if (recovery_policy(config).owns_ranks && (!job::is_script(config) || torch_library_path()))
+    return "";
   if (wanted.container) return config.model.python;
   return model_python(config).value_or(config.model.python);
 }

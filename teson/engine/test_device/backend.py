@@ -37,8 +37,8 @@ class Stream(torch.Stream):
         return self.stream_id
 
 
-def current_stream(device: torch.device) -> Any:
-    return types.SimpleNamespace(cuda_stream=torch.accelerator.current_stream(device).stream_id)
+def current_handle(device: int) -> int:
+    return torch.accelerator.current_stream(device).stream_id
 
 
 def register() -> None:
@@ -47,7 +47,7 @@ def register() -> None:
     backend.is_available = lambda: True
     backend.device = lambda _: contextlib.nullcontext()
     backend.Stream = Stream
-    backend.current_stream = current_stream
+    torch._C._cuda_getCurrentRawStream = current_handle
     backend.stream = lambda stream: stream or contextlib.nullcontext()
     # The device draws from the CPU's generator.
     backend._is_in_bad_fork = lambda: False

@@ -9,8 +9,8 @@
 ///
 /// Operators run at once with CPU kernels, but the host cannot dereference device addresses, and
 /// accesses that no event orders throw a c10::Error that starts with "race: ". A process has
-/// memory on one device index at a time. The library also exports the functions of `cuda::Runtime` and
-/// `cuda::NcclApi`, and those of NVRTC and of the CUDA driver that fused kernels need.
+/// memory on one device index at a time. The library also exports the functions of `cuda::Runtime`
+/// and `cuda::NcclApi`, and those of NVRTC and of the CUDA driver that fused kernels need.
 ///
 /// These variables have the prefix TESON_TEST_DEVICE_ and are read at each use. SCOPE is the
 /// innermost RECORD_USER_SCOPE or NVTX range named "teson::SCOPE".

@@ -59,13 +59,17 @@ def _adapt_autotuner(_: ModuleType) -> None:
 
     Workers that time their kernels choose differently, and would look like faulty hardware."""
 
-    def run_untimed(_: object, kernel: Callable[[], object], **__: object) -> list[float]:
+    def run_untimed(kernel: Callable[[], object], **_: object) -> list[float]:
         kernel()
         return [0.0] * 3  # the median time and two quantiles
 
-    tuner = "triton.runtime.autotuner:Autotuner"
-    TRITON.replace(f"{tuner}.do_bench", run_untimed)
-    TRITON.replace(f"{tuner}.check_disk_cache", lambda _, key, configurations, tune: tune())
+    @TRITON.wrap("triton.runtime.autotuner:Autotuner.__init__")
+    def initialize(
+        original: Original, tuner: Any, /, *arguments: object, **keywords: object
+    ) -> None:
+        original(tuner, *arguments, **keywords)
+        tuner.do_bench = run_untimed
+        tuner.cache_results = False  # Since 3.4, Triton can keep timings on disk.
 
 
 def _adapt_optimizers(_: ModuleType) -> None:

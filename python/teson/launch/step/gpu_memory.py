@@ -14,6 +14,7 @@ import torch
 
 from teson.common.devices import tensor_at
 from teson.launch import Refusal
+from teson.launch.compat import TORCH_SWAPPING
 
 from .rounds import LaneBuffer, Workers
 
@@ -23,6 +24,8 @@ _MAP_NORESERVE = 0x4000
 LARGE_GRADIENT_SHARE = 1 / 8
 USABLE_SHARE = 0.9  # The rest is for fragmentation.
 _STATE_SHARE_MAX = 0.6  # The rest is for activations.
+# Without `give_back`, `.grad` has to be a copy of the sum.
+CAN_BORROW = TORCH_SWAPPING.is_met()
 # Storages, each of which keeps the sum alive.
 _borrowed: weakref.WeakKeyDictionary[Any, torch.Tensor] = weakref.WeakKeyDictionary()
 

@@ -17,6 +17,7 @@ from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.prefetch import WeightPrefetcher
+from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor, geometry_of
@@ -24,9 +25,13 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor, geome
 from .gradients import SENT, Convert, FlatGradients, SentGradient
 from .rounds import Item
 
+_CAN_COUNT_USERS = TORCH_SINCE_2_8.is_met()
+
 
 def _may_overwrite(gradient: torch.Tensor) -> bool:
     """Whether it is in fp32, and nothing else uses its memory."""
+    if not _CAN_COUNT_USERS:
+        return False
     storage = gradient.untyped_storage()  # which counts as a user too
     is_alone: bool = torch._C._storage_Use_Count(storage._cdata) == 2
     return is_alone and gradient.dtype == torch.float32 and storage.nbytes() == gradient.nbytes

@@ -169,7 +169,7 @@ class TrainingStep:
         self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
         self._total = total
         # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
-        borrows = total.is_cuda and self._workers.may_restart
+        borrows = total.is_cuda and self._workers.may_restart and gpu_memory.CAN_BORROW
 
         def take(total: torch.Tensor) -> None:
             self._earlier.drop_replaced(self._changes)

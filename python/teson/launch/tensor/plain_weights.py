@@ -24,6 +24,7 @@ from teson.launch.compat import TORCH
 from .layouts import Geometry
 from .prefetch import WeightPrefetcher
 from .schedule import StorageRef
+from .saved_hooks import active_hooks
 from .sharded_compile import memory_of, never_compile, unchanged
 from .sharded_tensor import ShardedTensor
 
@@ -131,7 +132,7 @@ class _Pass:
 
     def linear(self, input: Tensor, weight: Any, bias: Any) -> Tensor:
         part = _part_for(weight)
-        hooks: Any = torch._C._autograd._top_saved_tensors_default_hooks(False)
+        hooks = active_hooks()
         if part is None or (hooks and not self._add_to_region(hooks[1], weight)):
             return functional.linear(input, weight, bias)
         if bias_part := _part_for(bias):

@@ -9,6 +9,7 @@ import torch
 
 from teson.launch import Refusal
 
+from .saved_hooks import active_hooks
 from .sharded_tensor import WRITTEN_IN_ITEM, ShardedTensor, full_tensor
 
 
@@ -73,7 +74,7 @@ def unchanged(saved: tuple[torch.Tensor, int]) -> torch.Tensor:
 def _saving_sharded(origins: dict[int | None, ShardedTensor]) -> Any:
     """Makes autograd save the `origins` of gathered memory. All else goes to the hooks that are
     active, such as those of activation checkpointing."""
-    outer: Any = torch._C._autograd._top_saved_tensors_default_hooks(False)
+    outer = active_hooks()
     pack_other, unpack_other = outer or (lambda each: (each.detach(), each._version), unchanged)
 
     def pack(tensor: torch.Tensor) -> Any:

@@ -14,6 +14,8 @@ from teson.common.devices import tensor_at
 from teson.launch.runtime import native
 from teson.launch.runtime.process import Process
 
+from .sharded_compile import never_compile
+
 
 class TorchCalls:
     """A stream is given as its native handle, which is None for the default stream."""
@@ -25,16 +27,19 @@ class TorchCalls:
         self._memory: dict[int, torch.Tensor] = {}
 
     def table(self, process: Process) -> native.TorchCalls:
-        calls = native.TORCH_CALLS.items()
-        return native.TorchCalls(
-            *(kind(process.callback(getattr(self, name))) for name, kind in calls)
-        )
+        callbacks = []
+        for name, kind in native.TORCH_CALLS.items():
+            method = getattr(self, name)
+            never_compile(method)  # A compiled function may have called the native code.
+            callbacks.append(kind(process.callback(method)))
+        return native.TorchCalls(*callbacks)
 
     def current_stream(self) -> int:
-        return self._backend.current_stream(self._device).cuda_stream
+        return torch._C._cuda_getCurrentRawStream(self._device.index)
 
     def new_stream(self, has_high_priority: bool) -> int:
-        stream = self._backend.Stream(self._device, priority=-1 if has_high_priority else 0)
+        """-3 is the highest priority that torch has. Scripts use 0 and -1."""
+        stream = self._backend.Stream(self._device, priority=-3 if has_high_priority else 0)
         self._side_streams[stream.cuda_stream] = stream
         return stream.cuda_stream
 

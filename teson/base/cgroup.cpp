@@ -5,6 +5,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
+
 namespace teson {
 
 std::vector<std::filesystem::path> cgroup_folders(const std::filesystem::path& root,
@@ -16,8 +18,7 @@ std::vector<std::filesystem::path> cgroup_folders(const std::filesystem::path& r
                                            std::getline(groups, controllers, ':') &&
                                            std::getline(groups, group);) {
     const bool is_unified = controllers.empty();
-    if (!is_unified &&
-        fmt::format(",{},", controllers).find(fmt::format(",{},", controller)) == std::string::npos)
+    if (!is_unified && !contains(fmt::format(",{},", controllers), fmt::format(",{},", controller)))
       continue;
     folders.push_back(root / "sys/fs/cgroup" / (is_unified ? "" : controller));
     for (const auto& part : std::filesystem::path(group).relative_path())

@@ -43,5 +43,8 @@ inline double to_ms(Duration duration) {
 inline double to_seconds(Duration duration) {
   return std::chrono::duration<double>(duration).count();
 }
+inline Duration from_seconds(double seconds) {
+  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
+}
 
 }  // namespace teson

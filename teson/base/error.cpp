@@ -89,4 +89,8 @@ Failure fail_errno(std::string_view what, int error_number) {
   return fail(kind_of_errno(error_number), std::move(message));
 }
 
+Failure fail_errno(std::string_view action, const std::string& path, int error_number) {
+  return fail_errno(fmt::format("{} '{}'", action, path), error_number);
+}
+
 }  // namespace teson

@@ -5,6 +5,7 @@
 #include <string_view>
 #include <utility>
 
+#include <fmt/format.h>
 #include <tl/expected.hpp>
 
 namespace teson {
@@ -43,6 +44,12 @@ using Failure = tl::unexpected<Error>;
 inline Failure fail(ErrorKind kind, std::string message) {
   return Failure(Error{kind, std::move(message)});
 }
+/// `return fail(ErrorKind::invalid, "expected at least 1 lane, found {}", lanes);`
+template <typename... Args>
+  requires(sizeof...(Args) > 0)
+Failure fail(ErrorKind kind, fmt::format_string<Args...> format, Args&&... args) {
+  return fail(kind, fmt::format(format, std::forward<Args>(args)...));
+}
 inline Failure fail(Error error) {
   return Failure(std::move(error));
 }
@@ -50,6 +57,8 @@ inline Failure fail(Error error) {
 /// A failed system call as an Error: "open '/x/y': No such file or directory". ENOSPC and its like
 /// name what to do; a path that can never be opened is `invalid`.
 Failure fail_errno(std::string_view what, int error_number);
+/// The same for a call on a file or a program: `return fail_errno("open", path, errno);`
+Failure fail_errno(std::string_view action, const std::string& path, int error_number);
 
 }  // namespace teson
 

@@ -43,7 +43,7 @@ Result<Fd> open_any(const fs::path& path, int flags, unsigned mode) {
   } while (fd < 0 && errno == EINTR);
   // A folder, or a named pipe or a socket without another end.
   if (fd < 0 && (errno == EISDIR || errno == ENXIO)) return not_regular(path);
-  if (fd < 0) return fail_errno(fmt::format("open '{}'", path.string()), errno);
+  if (fd < 0) return fail_errno("open", path, errno);
   return Fd(fd);
 }
 
@@ -54,7 +54,7 @@ Result<std::string> read_all(const Fd& file, const fs::path& path, std::size_t b
     const ssize_t got = ::read(file.get(), buffer, sizeof buffer);
     if (got == 0) return contents;
     if (got < 0 && errno == EINTR) continue;
-    if (got < 0) return fail_errno(fmt::format("read '{}'", path.string()), errno);
+    if (got < 0) return fail_errno("read", path, errno);
     contents.append(buffer, static_cast<std::size_t>(got));
     if (contents.size() > bytes_max) {
       return fail(ErrorKind::invalid, fmt::format("'{}' is larger than the {} bytes expected here",
@@ -68,11 +68,15 @@ Result<std::string> read_all(const Fd& file, const fs::path& path, std::size_t b
 Result<Fd> open_file(const fs::path& path, int flags, unsigned mode) {
   // Not to wait for the other end of a named pipe that took the file's place.
   TESON_TRY(Fd file, open_any(path, flags | O_NONBLOCK, mode));
-  struct stat info{};
-  if (::fstat(file.get(), &info) != 0)
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto info, stat_file(file.get(), path));
   if (!S_ISREG(info.st_mode) && (flags & O_DIRECTORY) == 0) return not_regular(path);
   return file;
+}
+
+Result<struct stat> stat_file(int fd, const fs::path& path_for_errors) {
+  struct stat info{};
+  if (::fstat(fd, &info) != 0) return fail_errno("stat", path_for_errors, errno);
+  return info;
 }
 
 Result<std::string> read_file(const fs::path& path, std::size_t bytes_max) {
@@ -89,7 +93,7 @@ Result<void> write_all(int fd, std::string_view data, const fs::path& path_for_e
   while (!data.empty()) {
     const ssize_t written = ::write(fd, data.data(), data.size());
     if (written < 0 && errno == EINTR) continue;
-    if (written < 0) return fail_errno(fmt::format("write '{}'", path_for_errors.string()), errno);
+    if (written < 0) return fail_errno("write", path_for_errors, errno);
     data.remove_prefix(static_cast<std::size_t>(written));
   }
   return {};
@@ -102,13 +106,13 @@ Result<void> sync_file(int fd, const fs::path& path_for_errors) {
     return {};
   }
   if (::fdatasync(fd) == 0) return {};
-  return fail_errno(fmt::format("fdatasync '{}'", path_for_errors.string()), errno);
+  return fail_errno("fdatasync", path_for_errors, errno);
 }
 
 Result<void> sync_folder(const fs::path& folder) {
   TESON_TRY(const Fd fd,
             open_file(folder.empty() ? fs::path(".") : folder, O_RDONLY | O_DIRECTORY));
-  if (::fsync(fd.get()) != 0) return fail_errno(fmt::format("fsync '{}'", folder.string()), errno);
+  if (::fsync(fd.get()) != 0) return fail_errno("fsync", folder, errno);
   return {};
 }
 
@@ -139,7 +143,7 @@ Result<void> make_folders(const fs::path& path) {
         ErrorKind::invalid,
         fmt::format("'{}' cannot be made: a part of it exists and is not a folder", path.string()));
   }
-  if (code) return fail_errno(fmt::format("make folder '{}'", path.string()), code.value());
+  if (code) return fail_errno("make folder", path, code.value());
   if (!fs::is_directory(path, code)) {
     return fail(ErrorKind::invalid, fmt::format("'{}' exists and is not a folder", path.string()));
   }
@@ -155,8 +159,7 @@ Result<bool> try_lock(int fd, const fs::path& path_for_errors, Lock lock) {
                       path_for_errors.string()),
           errno);
     }
-    if (errno != EINTR)
-      return fail_errno(fmt::format("lock '{}'", path_for_errors.string()), errno);
+    if (errno != EINTR) return fail_errno("lock", path_for_errors, errno);
   }
   return true;
 }

@@ -6,6 +6,8 @@
 #include <string>
 #include <string_view>
 
+#include <sys/stat.h>
+
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
@@ -14,6 +16,9 @@ namespace teson {
 /// Opens a regular file with O_CLOEXEC, or with O_DIRECTORY a folder; the error names the path.
 /// Anything else in its place is `invalid`, and never waited for.
 Result<Fd> open_file(const std::filesystem::path& path, int flags, unsigned mode = 0644);
+
+/// What fstat(2) says of an open file.
+Result<struct stat> stat_file(int fd, const std::filesystem::path& path_for_errors);
 
 /// The whole file. Refuses one larger than `bytes_max` (invalid), so that a wrong path cannot fill
 /// the memory.

@@ -2,7 +2,6 @@
 
 #include <cerrno>
 
-#include <fmt/format.h>
 #include <unistd.h>
 
 namespace teson {
@@ -14,7 +13,7 @@ Result<std::size_t> read_at(int fd, std::uint64_t offset, std::span<std::byte> i
     const ssize_t got =
         ::pread(fd, into.data() + done, into.size() - done, static_cast<off_t>(offset + done));
     if (got < 0 && errno == EINTR) continue;
-    if (got < 0) return fail_errno(fmt::format("read '{}'", path_for_errors.string()), errno);
+    if (got < 0) return fail_errno("read", path_for_errors, errno);
     if (got == 0) break;
     done += static_cast<std::size_t>(got);
   }

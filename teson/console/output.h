@@ -13,6 +13,12 @@ std::string shown(std::string_view text);
 /// To standard error, as `shown` and in the caller's terms (python_caller.h). A closed or full one
 /// is no reason to stop.
 void tell(std::string_view text);
+/// `tell("run: '{}'\n", folder);`
+template <typename... Args>
+  requires(sizeof...(Args) > 0)
+void tell(fmt::format_string<Args...> format, Args&&... args) {
+  tell(fmt::format(format, std::forward<Args>(args)...));
+}
 
 /// Tells "LABEL: message". Its later lines stand behind a bar, so that no text that the message
 /// quotes can pass for a line of ours.

@@ -61,10 +61,6 @@ class Target {
   bool disorder_ = false;
 };
 
-Duration from_seconds(double seconds) {
-  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-}
-
 /// A line of output. `at` is the machine's steady clock, as of Python's time.monotonic.
 void tell(Json line) {
   static std::mutex mutex;

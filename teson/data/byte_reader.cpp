@@ -97,7 +97,7 @@ Result<void> ByteReader::fill() {
     got = ::read(file_.get(), packed_.data(), packed_.size());
   } while (got < 0 && errno == EINTR);
   packed_.resize(static_cast<std::size_t>(std::max<ssize_t>(got, 0)));
-  if (got < 0) return fail_errno(fmt::format("read '{}'", path_), errno);
+  if (got < 0) return fail_errno("read", path_, errno);
   digest_.update(packed_);
   if (!begun_ && packed_.starts_with("\x1F\x8B")) unpacker_ = std::make_unique<Gzip>();
   if (!begun_ && packed_.starts_with("\x28\xB5\x2F\xFD")) unpacker_ = std::make_unique<Zstd>();

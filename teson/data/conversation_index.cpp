@@ -1,7 +1,6 @@
 #include "teson/data/conversation_index.h"
 
 #include <fcntl.h>
-#include <fmt/format.h>
 
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
@@ -27,8 +26,8 @@ Result<std::vector<IndexedConversation>> read_index(const fs::path& path, const 
   std::vector<IndexedConversation> conversations;
   if (entry.conversations == 0) return conversations;
   const auto damaged = [&] {
-    return fail(ErrorKind::invalid,
-                fmt::format("the index '{}' is damaged; prepare the corpus again", path.string()));
+    return fail(ErrorKind::invalid, "the index '{}' is damaged; prepare the corpus again",
+                path.string());
   };
   const auto file = open_file(path, O_RDONLY);
   if (!file) return fail(part_error(path, file.error()));

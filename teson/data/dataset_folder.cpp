@@ -4,6 +4,7 @@
 #include <initializer_list>
 #include <set>
 
+#include "teson/base/contains.h"
 #include "teson/data/megatron_index.h"
 #include "teson/data/source_format.h"
 
@@ -14,7 +15,7 @@ namespace {
 enum class Split : std::uint8_t { none, train, validation, test };
 
 bool is_one_of(std::string_view word, std::initializer_list<std::string_view> words) {
-  return std::ranges::find(words, word) != words.end();
+  return contains(words, word);
 }
 
 bool is_plain(const Source& file) {

@@ -3,6 +3,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/hash.h"
 #include "teson/base/utf8.h"
 #include "teson/console/terminal_text.h"
@@ -201,14 +202,14 @@ class DocumentReader {
   }
 
   void warn_of_special_tokens(std::string_view text) {
-    const bool has_end = text.find(end_of_text_name) != std::string_view::npos;
+    const bool has_end = contains(text, end_of_text_name);
     const std::string_view name = has_end ? end_of_text_name : tokenizer_.find_special(text);
     if (!name.empty()) {
       warn(
           fmt::format("'{}' is learned as ordinary text; to read such names as special tokens, set "
                       "data.parse_special_tokens = true",
                       name));
-    } else if (text.find(turn_names[0]) != std::string_view::npos) {
+    } else if (contains(text, turn_names[0])) {
       warn(
           "ChatML is learned as ordinary text; give the messages themselves, so that the model's "
           "chat template is applied");

@@ -60,7 +60,7 @@ Result<FolderLock> FolderLock::try_shared(const fs::path& path) {
   if (fd < 0 && (errno == EROFS || errno == EACCES))
     fd = ::open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK);
   if (fd < 0 && (errno == EROFS || errno == EACCES || errno == ENOENT)) return FolderLock();
-  if (fd < 0) return fail_errno(fmt::format("open '{}'", path.string()), errno);
+  if (fd < 0) return fail_errno("open", path, errno);
   Fd file(fd);
   TESON_TRY(const bool locked, try_lock(file.get(), path, Lock::shared));
   if (!locked) return held(ErrorKind::aborted, path);

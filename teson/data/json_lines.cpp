@@ -7,6 +7,7 @@
 #include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/utf8.h"
 #include "teson/data/conversation.h"
 #include "teson/data/json_depth.h"
@@ -47,7 +48,7 @@ Result<std::string> conversation_of(const Json& messages) {
     };
     TESON_TRY(const std::string role, text_of("role"));
     TESON_TRY(const std::string content, text_of("content"));
-    if (std::find(roles.begin(), roles.end(), role) == roles.end()) {
+    if (!contains(roles, role)) {
       return fail(ErrorKind::invalid,
                   fmt::format("expected the role of a message to be one of {}, found '{}'",
                               fmt::join(roles, ", "), shorten(role, 40)));
@@ -68,8 +69,7 @@ bool begins_like_messages(std::string_view text) {
   text = strip(text);
   if (!text.starts_with('[')) return false;
   text = strip(text.substr(1));
-  return text.starts_with('{') && (text.find("role") != std::string_view::npos ||
-                                   text.find("from") != std::string_view::npos);
+  return text.starts_with('{') && (contains(text, "role") || contains(text, "from"));
 }
 
 }  // namespace
@@ -81,9 +81,8 @@ Result<std::optional<std::string>> text_of_json_line(std::string_view line,
   const auto member = record.find(field);
   if (member == record.end() || !member->is_string()) return std::nullopt;
   for (const auto& [name, value] : record.items()) {
-    const bool changes_meaning =
-        (is_usual_field(field) && is_conversation_field(name)) ||
-        (version >= 3 && std::ranges::find(target_fields, name) != target_fields.end());
+    const bool changes_meaning = (is_usual_field(field) && is_conversation_field(name)) ||
+                                 (version >= 3 && contains(target_fields, name));
     if (changes_meaning && !value.is_null()) return std::nullopt;
   }
   auto& text = member->get_ref<std::string&>();

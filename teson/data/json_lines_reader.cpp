@@ -13,9 +13,10 @@ namespace teson::data {
 namespace {
 
 Failure too_long(const std::string& path, std::uint64_t line, const CorpusOptions& options) {
-  return fail(ErrorKind::invalid, fmt::format("'{}' line {}: longer than the {} bytes allowed; "
-                                              "split its document over several lines",
-                                              path, line, options.json_line_bytes_max));
+  return fail(ErrorKind::invalid,
+              "'{}' line {}: longer than the {} bytes allowed; "
+              "split its document over several lines",
+              path, line, options.json_line_bytes_max);
 }
 
 // Whole lines for one thread to parse.
@@ -72,8 +73,7 @@ Result<std::optional<std::uint64_t>> read_text_lines(TextReader& reader, const s
   while (read && !other) {
     const auto piece = reader.next();
     if (!piece) {
-      read = fail(piece.error().kind,
-                  fmt::format("{} (after line {})", piece.error().message, first - 1));
+      read = fail(piece.error().kind, "{} (after line {})", piece.error().message, first - 1);
     } else if (piece->empty()) {
       TESON_TRY_VOID(hand_on(std::exchange(lines, {})));
       break;

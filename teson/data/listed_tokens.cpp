@@ -8,6 +8,8 @@
 
 #include <nlohmann/json.hpp>
 
+#include "teson/base/append.h"
+
 namespace teson::data {
 namespace {
 
@@ -68,7 +70,7 @@ Json listed_tokens(Json settings, const Json& names, const Json& numbers) {
     if (decoder.is_object()) full["overrules"] = true;
     listed.push_back(full);
   }
-  listed.insert(listed.end(), named.begin(), named.end());
+  append(listed, named);
   return listed;
 }
 
@@ -85,8 +87,8 @@ bool add_listed_tokens(Json& file, const Json& listed) {
   const auto id_of = [&](const Json& name) -> Json {
     if (vocabulary.is_object())
       return vocabulary.contains(name) ? vocabulary[name.get<std::string>()] : Json(next_id++);
-    const auto found = std::find_if(vocabulary.begin(), vocabulary.end(),
-                                    [&](const Json& piece) { return piece.at(0) == name; });
+    const auto found =
+        std::ranges::find_if(vocabulary, [&](const Json& piece) { return piece.at(0) == name; });
     return found == vocabulary.end() ? next_id++
                                      : static_cast<std::size_t>(found - vocabulary.begin());
   };

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/hash.h"
 #include "teson/base/utf8.h"
 #include "teson/data/prepare.h"
@@ -187,8 +188,7 @@ bool is_sound(const CorpusManifest& manifest) {
   for (const auto* split : {&manifest.train, &manifest.validation}) {
     std::uint64_t tokens = 0;
     for (const ShardEntry& shard : split->shards) {
-      if (shard.file.empty() || shard.file.find('/') != std::string::npos || shard.tokens == 0)
-        return false;
+      if (shard.file.empty() || contains(shard.file, '/') || shard.tokens == 0) return false;
       if (__builtin_add_overflow(tokens, shard.tokens, &tokens)) return false;
     }
     if (tokens != split->tokens) return false;

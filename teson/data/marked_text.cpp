@@ -1,23 +1,14 @@
 #include "teson/data/marked_text.h"
 
-#include <algorithm>
 #include <span>
 
-#include <fmt/format.h>
-
 #include "teson/base/contains.h"
+#include "teson/base/lines.h"
 #include "teson/base/utf8.h"
 #include "teson/data/library_tokenizer.h"
 
 namespace teson::data {
 namespace {
-
-// Removes the text up to the next mark, and the mark.
-std::string_view take_until(std::string_view& text, char mark) {
-  const std::string_view part = text.substr(0, text.find(mark));
-  text.remove_prefix(std::min(part.size() + 1, text.size()));
-  return part;
-}
 
 std::string without_loss_marks(std::string_view text) {
   std::string plain(text);
@@ -95,8 +86,7 @@ Result<void> encode_marked_text(std::string_view marked, const Tokenizer& tokeni
     const std::string_view name = take_until(marked, special_mark);
     const auto token = tokenizer.special(name);
     if (!token) {
-      return fail(ErrorKind::invalid,
-                  fmt::format("the tokenizer has no special token '{}'", shorten(name, 40)));
+      return fail(ErrorKind::invalid, "the tokenizer has no special token '{}'", shorten(name, 40));
     }
     ids.push_back(learns ? *token : *token | masked_bit);
   }

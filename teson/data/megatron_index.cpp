@@ -34,9 +34,9 @@ bool MegatronIndex::exists_for(const fs::path& bin) {
 
 Failure MegatronIndex::damaged(std::string_view what) const {
   return fail(ErrorKind::invalid,
-              fmt::format("Megatron index '{}': {}; copy it again, or move it away to read the "
-                          ".bin alone",
-                          path_, what));
+              "Megatron index '{}': {}; copy it again, or move it away to read the "
+              ".bin alone",
+              path_, what);
 }
 
 Result<MegatronIndex> MegatronIndex::open(const fs::path& path) {

@@ -46,7 +46,7 @@ bool is_masked(const Spool::Document& document) {
 
 Result<void> remove_file(const fs::path& path) {
   if (::unlink(path.c_str()) == 0 || errno == ENOENT) return {};
-  return fail_errno(fmt::format("remove '{}'", path.string()), errno);
+  return fail_errno("remove", path, errno);
 }
 
 }  // namespace
@@ -190,7 +190,7 @@ Result<void> Preparation::remove_old_files() const {
       torn = torn || name.starts_with(std::string(file) + ".tmp-");
     if (shard || torn) stale.push_back(at->path());
   }
-  if (code) return fail_errno(fmt::format("list '{}'", options_.folder.string()), code.value());
+  if (code) return fail_errno("list", options_.folder, code.value());
   for (const fs::path& path : stale)
     TESON_TRY_VOID(remove_file(path));
   return {};

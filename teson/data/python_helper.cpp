@@ -4,16 +4,15 @@
 #include <array>
 #include <cerrno>
 #include <csignal>
-#include <filesystem>
 #include <utility>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 #include <poll.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 
+#include "teson/base/argv.h"
 #include "teson/base/json.h"
 #include "teson/base/little_endian.h"
 #include "teson/data/installed_python.h"
@@ -44,8 +43,7 @@ Result<void> PythonHelper::start() {
     return fail_errno("make a socket for Python", errno);
   socket_.reset(ends[0]);
   const Fd theirs(ends[1]);
-  std::vector<char*> words(command.size() + 1);
-  std::ranges::transform(command, words.begin(), [](std::string& word) { return word.data(); });
+  const std::vector<char*> words = argv_of(command);
   const pid_t parent = ::getpid();
   // A worker is too large to fork, and posix_spawn cannot tie the child's life to this thread.
   // NOLINTBEGIN(*.vfork,*.Vfork,bugprone-unsafe-functions)
@@ -61,7 +59,7 @@ Result<void> PythonHelper::start() {
   }
   // NOLINTEND(*.vfork,*.Vfork,bugprone-unsafe-functions)
   pid_ = child;
-  if (pid_ < 0) return fail_errno(fmt::format("start '{}'", python_), errno);
+  if (pid_ < 0) return fail_errno("start", python_, errno);
   return {};
 }
 
@@ -80,10 +78,9 @@ Failure PythonHelper::ended_early() {
   if (WIFEXITED(status) && WEXITSTATUS(status) == not_started) {
     return fail(
         ErrorKind::invalid,
-        fmt::format(
-            "some tokenizers, conversations, tables, buckets and the Hugging Face Hub need Python, "
-            "but '{}' cannot be started; name a Python (model.python, or TESON_PYTHON)",
-            python_));
+        "some tokenizers, conversations, tables, buckets and the Hugging Face Hub need Python, "
+        "but '{}' cannot be started; name a Python (model.python, or TESON_PYTHON)",
+        python_);
   }
   // The last resort of python/teson/prepare/limits.py.
   if (WIFSIGNALED(status) && WTERMSIG(status) == SIGPROF) {
@@ -92,10 +89,10 @@ Failure PythonHelper::ended_early() {
                 "(data.chat_template)");
   }
   return fail(ErrorKind::failed,
-              fmt::format("the child process '{}' ended with {} {}; check that it is Python 3.9 or "
-                          "newer and that memory is free, then run the command again",
-                          python_, WIFSIGNALED(status) ? "signal" : "status",
-                          WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status)));
+              "the child process '{}' ended with {} {}; check that it is Python 3.9 or "
+              "newer and that memory is free, then run the command again",
+              python_, WIFSIGNALED(status) ? "signal" : "status",
+              WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status));
 }
 
 Result<void> PythonHelper::wait_for(short events) {

@@ -62,8 +62,7 @@ struct ShardWriter::State {
 
   Result<void> begin() {
     path = folder / shard_name(split, entries.size());
-    if (::unlink(path.c_str()) != 0 && errno != ENOENT)
-      return fail_errno(fmt::format("remove '{}'", path.string()), errno);
+    if (::unlink(path.c_str()) != 0 && errno != ENOENT) return fail_errno("remove", path, errno);
     TESON_TRY(file, open_file(path, O_WRONLY | O_CREAT | O_EXCL));
     tokens = 0;
     table.clear();
@@ -111,8 +110,7 @@ struct ShardWriter::State {
                              .table_checksum = hash64(table)};
     // The rest must be on the disk before the header says so.
     TESON_TRY_VOID(sync_file(file.get(), path));
-    if (::lseek(file.get(), 0, SEEK_SET) != 0)
-      return fail_errno(fmt::format("seek '{}'", path.string()), errno);
+    if (::lseek(file.get(), 0, SEEK_SET) != 0) return fail_errno("seek", path, errno);
     TESON_TRY_VOID(write_all(file.get(), encode_shard_header(header), path));
     TESON_TRY_VOID(sync_file(file.get(), path));
     file.reset();

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <array>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/base/contains.h"
@@ -124,13 +123,13 @@ bool is_usual_field(std::string_view name) {
 }
 
 bool is_conversation_field(std::string_view name) {
-  return std::ranges::find(conversation_fields, lower_case(name)) != conversation_fields.end();
+  return contains(conversation_fields, lower_case(name));
 }
 
 Result<SourceKind> recognise(const Source& source, const CorpusOptions& options) {
   if (options.version == 1 || source.path == builtin_tiny) return kind_of(source);
   const auto refuse = [&](std::string_view what) {
-    return fail(ErrorKind::invalid, fmt::format("'{}' is {}", source.path, what));
+    return fail(ErrorKind::invalid, "'{}' is {}", source.path, what);
   };
   TESON_TRY(const std::string head, read_head(source));
   const std::string extension = extension_of(source.path), text = text_of(head);

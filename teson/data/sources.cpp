@@ -8,6 +8,8 @@
 #include <glob.h>
 #include <sys/stat.h>
 
+#include "teson/base/append.h"
+#include "teson/base/contains.h"
 #include "teson/base/file_exists.h"
 #include "teson/data/builtin.h"
 #include "teson/data/corpus.h"
@@ -28,7 +30,7 @@ fs::path unpacked_name(fs::path path) {
 
 bool has_text_extension(const fs::path& path) {
   const std::string extension = unpacked_name(path).extension().string();
-  return std::find(extensions.begin(), extensions.end(), extension) != extensions.end();
+  return contains(extensions, extension);
 }
 
 // A dangling link that is named like a shard is not stray: a part of the data set is missing.
@@ -49,7 +51,7 @@ Result<struct stat> stat_of(const fs::path& path) {
   if (errno == ENOENT || errno == ENOTDIR) {
     return fail(ErrorKind::invalid, fmt::format("corpus '{}' does not exist", path.string()));
   }
-  return fail_errno(fmt::format("corpus '{}'", path.string()), errno);
+  return fail_errno("corpus", path, errno);
 }
 
 Source source_of(const fs::path& path, const struct stat& info) {
@@ -83,8 +85,7 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& l
       }
     }
   }
-  if (code)
-    return fail_errno(fmt::format("list corpus folder '{}'", folder.string()), code.value());
+  if (code) return fail_errno("list corpus folder", folder, code.value());
   std::sort(paths.begin(), paths.end(),
             [](const fs::path& a, const fs::path& b) { return a.native() < b.native(); });
   std::vector<Source> sources;
@@ -151,7 +152,7 @@ Result<std::vector<Source>> list_one(const std::string& name, const Listing& lis
   std::vector<Source> sources;
   for (const std::string& each : expand(path)) {
     TESON_TRY(const auto found, list_path(each, listing));
-    sources.insert(sources.end(), found.begin(), found.end());
+    append(sources, found);
   }
   if (!sources.empty()) return sources;
   return fail(ErrorKind::invalid, fmt::format("corpus '{}': no file fits", path.string()));
@@ -191,7 +192,7 @@ Result<std::vector<Source>> list_sources(const CorpusOptions& options, SkippedFi
                 "data.validation names every file of data.corpus, so nothing is left to train on; "
                 "name other files, or use data.validation_fraction");
   }
-  sources.insert(sources.end(), held_out.begin(), held_out.end());
+  append(sources, held_out);
   std::erase_if(passed_over.other_splits, [&](const auto& path) { return seen.contains(path); });
   if (skipped != nullptr) *skipped = std::move(passed_over);
   return sources;

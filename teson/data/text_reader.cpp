@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/utf8.h"
 
 namespace teson::data {
@@ -11,7 +12,7 @@ bool starts_like_utf16(std::string_view text) {
 }
 
 void normalise_line_ends(std::string& text) {
-  if (text.find('\r') == std::string::npos) return;
+  if (!contains(text, '\r')) return;
   std::size_t to = 0;
   for (std::size_t from = 0; from < text.size(); ++from) {
     if (text[from] == '\r') {

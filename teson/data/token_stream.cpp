@@ -42,9 +42,7 @@ Failure changed(const fs::path& path, std::uint64_t expected, std::uint64_t foun
 }
 
 Result<std::uint64_t> size_of(const OpenShard& shard) {
-  struct stat info{};
-  if (::fstat(shard.file.get(), &info) != 0)
-    return fail_errno(fmt::format("stat '{}'", shard.path.string()), errno);
+  TESON_TRY(const auto info, stat_file(shard.file.get(), shard.path));
   return static_cast<std::uint64_t>(info.st_size);
 }
 

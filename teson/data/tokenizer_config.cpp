@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/utf8.h"
 #include "teson/data/byte_text.h"
@@ -47,7 +48,7 @@ std::string eos_name(const Json& all) {
 }
 
 void add_once(std::vector<TokenId>& ids, TokenId id) {
-  if (std::ranges::find(ids, id) == ids.end()) ids.push_back(id);
+  if (!contains(ids, id)) ids.push_back(id);
 }
 
 // `value` is an id or a list of them.
@@ -84,9 +85,9 @@ Result<Json> parse_object(std::string_view text, std::string_view name) {
   Json value = is_too_deep(text) ? Json() : Json::parse(text, nullptr, false);
   if (value.is_object()) return value;
   return fail(ErrorKind::invalid,
-              fmt::format("'{}': expected a JSON object of at most {} levels; fix the file or "
-                          "download it again",
-                          name, json_depth_max));
+              "'{}': expected a JSON object of at most {} levels; fix the file or "
+              "download it again",
+              name, json_depth_max);
 }
 
 // Empty for a file that is not there.
@@ -95,8 +96,7 @@ Result<std::string> read_optional(const fs::path& path) {
   if (!fs::exists(fs::symlink_status(path, code))) return std::string();
   TESON_TRY(std::string text, read_file(path, config_bytes_max));
   if (!text.empty() && valid_utf8_prefix(text) == text.size()) return text;
-  return fail(ErrorKind::invalid,
-              fmt::format("'{}' is empty or not UTF-8; download it again", path.string()));
+  return fail(ErrorKind::invalid, "'{}' is empty or not UTF-8; download it again", path.string());
 }
 
 Result<Json> read_object(const fs::path& path) {

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/append.h"
 #include "teson/base/check.h"
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
@@ -333,7 +334,7 @@ class TokenizerReader {
   void find_end_of_text(const EndOfText& end) {
     std::vector<std::string_view> names(ends_of_text.begin(), ends_of_text.end());
     names.insert(names.begin(), end.preferred);
-    names.insert(names.end(), {end.fallback, appended_, "[EOS]", "[SEP]"});
+    append(names, {end.fallback, appended_, "[EOS]", "[SEP]"});
     for (const std::string_view name : names) {
       if (const auto found = tables_.special.find(name); found != tables_.special.end()) {
         tables_.end_of_text = found->second;
@@ -425,7 +426,7 @@ Tokenizer Tokenizer::from_merges(std::span<const Merge> merges,
     vocabulary += fmt::format("      {}: {},\n", json_text(tokens[token]), token);
   const std::string end = json_text(end_of_text_name);
   std::vector<std::string_view> special{end_of_text_name};
-  special.insert(special.end(), more_special.begin(), more_special.end());
+  append(special, more_special);
   const std::string added = special_json(special, tokens.size(), vocabulary);
   std::string json = fmt::format(
       R"({{

@@ -8,6 +8,7 @@
 #include <fmt/core.h>
 #include <sys/eventfd.h>
 
+#include "teson/base/append.h"
 #include "teson/base/log.h"
 #include "teson/comm/frames.h"
 #include "teson/net/codec.h"
@@ -35,7 +36,7 @@ void send_notice(net::Socket& socket, net::FrameHeader header, std::string_view 
   header.payload_checksum = net::frame_checksum(payload);
   const auto encoded = net::encode_frame_header(header);
   std::vector<std::byte> frame(encoded.begin(), encoded.end());
-  frame.insert(frame.end(), payload.begin(), payload.end());
+  append(frame, payload);
   (void)socket.send_some(frame);
 }
 

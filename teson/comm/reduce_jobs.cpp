@@ -6,6 +6,9 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/append.h"
+#include "teson/base/contains.h"
+
 namespace teson::comm {
 namespace {
 
@@ -28,7 +31,7 @@ Result<void> check_parts(int rank, int size, const ReduceParts& parts, std::size
     return wrong(fmt::format("own_parts has {} buffers for {} nodes of held[{}]",
                              parts.own_parts.size(), parts.held[own].size(), rank));
   }
-  const bool null_part = std::ranges::count(parts.own_parts, nullptr) > 0;
+  const bool null_part = contains(parts.own_parts, nullptr);
   if (parts.elements > 0 && (null_part || parts.out == nullptr || parts.tile_digests == nullptr)) {
     return wrong("a buffer of own_parts, out or tile_digests is null");
   }
@@ -119,7 +122,7 @@ Result<ReduceJob> reduce_parts_job(int rank, int size, ReduceParts parts) {
   std::vector<TreeNode> nodes;
   for (int holder = 0; holder < size; ++holder) {
     const auto& held = parts.held[static_cast<std::size_t>(holder)];
-    nodes.insert(nodes.end(), held.begin(), held.end());
+    append(nodes, held);
     for (std::size_t i = 0; i < held.size(); ++i) {
       job.term_ranks.push_back(holder);
       job.own_terms.push_back(holder == rank ? parts.own_parts[i] : nullptr);

@@ -6,6 +6,7 @@
 #include <arpa/inet.h>
 #include <fmt/core.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/parse_number.h"
 
 namespace teson::net {
@@ -96,7 +97,7 @@ Result<Address> Address::unix_path(std::string path) {
                             "{}: choose a folder with a shorter name",
                             net::quoted(path), path.size(), unix_path_bytes_max));
   }
-  if (path.find('\0') != std::string::npos) {
+  if (contains(path, '\0')) {
     return fail(ErrorKind::invalid,
                 "socket path with a zero byte: expected the absolute path of a file");
   }
@@ -108,9 +109,9 @@ Result<Address> Address::unix_path(std::string path) {
 
 Result<Address> Address::tcp(std::string host, std::uint16_t port, bool encrypted) {
   const bool printable =
-      host.find_first_of(" \t\r\n/[]") == std::string::npos && host.find('\0') == std::string::npos;
+      host.find_first_of(" \t\r\n/[]") == std::string::npos && !contains(host, '\0');
   if (host.empty() || host.size() > host_bytes_max || !printable ||
-      (host.find(':') != std::string::npos && !is_ipv6(host))) {
+      (contains(host, ':') && !is_ipv6(host))) {
     return fail(ErrorKind::invalid,
                 fmt::format("host {}: expected a name or a numeric address of at most {} bytes; {}",
                             net::quoted(host), host_bytes_max, examples));
@@ -133,8 +134,8 @@ std::string Address::to_string() const {
       break;
   }
   const char* const scheme = encrypted_ ? "tls" : "tcp";
-  return text_.find(':') == std::string::npos ? fmt::format("{}:{}:{}", scheme, text_, port_)
-                                              : fmt::format("{}:[{}]:{}", scheme, text_, port_);
+  return !contains(text_, ':') ? fmt::format("{}:{}:{}", scheme, text_, port_)
+                               : fmt::format("{}:[{}]:{}", scheme, text_, port_);
 }
 
 bool Address::is_loopback() const {

@@ -3,7 +3,6 @@
 #include <cstdlib>
 #include <utility>
 
-#include <fmt/format.h>
 #include <openssl/err.h>
 #include <openssl/ssl.h>
 #include <unistd.h>
@@ -26,8 +25,8 @@ Result<TlsFiles> TlsFiles::from_environment() {
   };
   TlsFiles files{read("TESON_TLS_CERT"), read("TESON_TLS_KEY"), read("TESON_TLS_CA")};
   if (found.empty() || missing.empty()) return files;
-  return fail(ErrorKind::invalid,
-              fmt::format("found {} without {}; set all three for TLS, or none", found, missing));
+  return fail(ErrorKind::invalid, "found {} without {}; set all three for TLS, or none", found,
+              missing);
 }
 
 Result<std::shared_ptr<Tls>> Tls::load(const TlsFiles& files) {
@@ -41,8 +40,7 @@ Result<std::shared_ptr<Tls>> Tls::load(const TlsFiles& files) {
   const auto bad_file = [](const std::string& path, const std::string& expected) {
     std::string why = openssl_errors();
     if (::access(path.c_str(), R_OK) != 0) why = "the file is missing or unreadable";
-    return fail(ErrorKind::invalid,
-                fmt::format("{}: expected {} in PEM format: {}", path, expected, why));
+    return fail(ErrorKind::invalid, "{}: expected {} in PEM format: {}", path, expected, why);
   };
   if (SSL_CTX_use_certificate_chain_file(ssl, files.certificate.c_str()) != 1)
     return bad_file(files.certificate, "a TLS certificate");

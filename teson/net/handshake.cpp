@@ -7,6 +7,7 @@
 #include <fmt/core.h>
 #include <poll.h>
 
+#include "teson/base/append.h"
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
@@ -58,12 +59,9 @@ std::array<std::byte, proof_bytes> proof_of(std::string_view secret,
                                             std::span<const std::byte> prover_hello,
                                             std::span<const std::byte> verifier_hello) {
   std::vector<std::byte> text;
-  const auto append = [&text](std::span<const std::byte> part) {
-    text.insert(text.end(), part.begin(), part.end());
-  };
-  append(as_bytes(proof_label));
-  append(prover_hello);
-  append(verifier_hello);
+  append(text, as_bytes(proof_label));
+  append(text, prover_hello);
+  append(text, verifier_hello);
   return hmac_sha256(secret, text);
 }
 
@@ -101,19 +99,16 @@ Handshake::Handshake(HandshakeOptions options)
                       static_cast<std::uint16_t>(options_.purpose.size()),
                       static_cast<std::uint32_t>(options_.body.size()),
                       {entropy64(), entropy64()}};
-  const auto append = [this](std::span<const std::byte> part) {
-    hello_.insert(hello_.end(), part.begin(), part.end());
-  };
-  append(std::as_bytes(std::span(&prefix, 1)));
-  append(as_bytes(options_.job_id));
-  append(as_bytes(options_.purpose));
-  append(as_bytes(options_.body));
+  append(hello_, std::as_bytes(std::span(&prefix, 1)));
+  append(hello_, as_bytes(options_.job_id));
+  append(hello_, as_bytes(options_.purpose));
+  append(hello_, as_bytes(options_.body));
   output_ = hello_;
 }
 
 Result<void> Handshake::feed(std::span<const std::byte> data) {
   TESON_CHECK(data.size() <= bytes_wanted(), data.size(), bytes_wanted());
-  input_.insert(input_.end(), data.begin(), data.end());
+  append(input_, data);
   while (!done_ && input_.size() == wanted_)
     TESON_TRY_VOID(advance());
   return {};
@@ -188,7 +183,7 @@ Result<void> Handshake::read_strings() {
   peer_body_.assign(reinterpret_cast<const char*>(body.data()), body.size());
   peer_hello_ = std::exchange(input_, {});
   const auto proof = proof_of(options_.secret, hello_, peer_hello_);
-  output_.insert(output_.end(), proof.begin(), proof.end());
+  append(output_, proof);
   wanted_ = proof_bytes;
   stage_ = Stage::proof;
   return {};

@@ -53,26 +53,22 @@ Result<void> complete(std::span<Dimension> parts, std::uint64_t whole) {
   for (auto& part : parts) {
     if (part.size == 0) {
       if (open != nullptr) {
-        return fail(ErrorKind::invalid,
-                    fmt::format("one size can be left out, not those of both '{}' and '{}'",
-                                open->name, part.name));
+        return fail(ErrorKind::invalid, "one size can be left out, not those of both '{}' and '{}'",
+                    open->name, part.name);
       }
       open = &part;
       continue;
     }
     if (part.size > whole / product) {
-      return fail(ErrorKind::invalid,
-                  fmt::format("the sizes multiply to more than the {} there are", whole));
+      return fail(ErrorKind::invalid, "the sizes multiply to more than the {} there are", whole);
     }
     product *= part.size;
   }
   if (open == nullptr && product != whole) {
-    return fail(ErrorKind::invalid,
-                fmt::format("the sizes multiply to {}, expected {}", product, whole));
+    return fail(ErrorKind::invalid, "the sizes multiply to {}, expected {}", product, whole);
   }
   if (whole % product != 0) {
-    return fail(ErrorKind::invalid,
-                fmt::format("{} is not a multiple of the sizes given ({})", whole, product));
+    return fail(ErrorKind::invalid, "{} is not a multiple of the sizes given ({})", whole, product);
   }
   if (open != nullptr) open->size = whole / product;
   return {};
@@ -86,20 +82,20 @@ Result<void> check_nesting(const RegionLayout& layout) {
     if (size == 1) continue;
     if (stride <= span) {
       return fail(ErrorKind::invalid,
-                  fmt::format("dimension '{}' has stride {}, but those inside it span {} ranks",
-                              name, stride, span + 1));
+                  "dimension '{}' has stride {}, but those inside it span {} ranks", name, stride,
+                  span + 1);
     }
     if (stride > ranks_max || (size - 1) * stride + span >= ranks_max) {
       return fail(ErrorKind::invalid,
-                  fmt::format("dimension '{}', size {} with stride {}, reaches past rank {}", name,
-                              size, stride, ranks_max - 1));
+                  "dimension '{}', size {} with stride {}, reaches past rank {}", name, size,
+                  stride, ranks_max - 1);
     }
     span += (size - 1) * stride;
   }
   if (layout.offset >= ranks_max - span) {
     return fail(ErrorKind::invalid,
-                fmt::format("a region from rank {} that spans {} ranks reaches past rank {}",
-                            layout.offset, span + 1, ranks_max - 1));
+                "a region from rank {} that spans {} ranks reaches past rank {}", layout.offset,
+                span + 1, ranks_max - 1);
   }
   return {};
 }
@@ -126,8 +122,8 @@ Result<std::size_t> Region::find(std::string_view dimension) const {
   for (std::size_t i = 0; i < layout_.dimensions.size(); ++i) {
     if (layout_.dimensions[i].name == dimension) return i;
   }
-  return fail(ErrorKind::invalid,
-              fmt::format("no dimension '{}' in the mesh ({})", dimension, shape().describe()));
+  return fail(ErrorKind::invalid, "no dimension '{}' in the mesh ({})", dimension,
+              shape().describe());
 }
 
 Result<Region> Region::at(std::string_view dimension, std::uint64_t index) const {
@@ -135,9 +131,9 @@ Result<Region> Region::at(std::string_view dimension, std::uint64_t index) const
   const auto& [name, size, stride] = layout_.dimensions[place];
   if (index >= size) {
     return fail(ErrorKind::invalid,
-                fmt::format("index {} is outside dimension '{}' of the mesh ({}); it must be below "
-                            "{}",
-                            index, name, shape().describe(), size));
+                "index {} is outside dimension '{}' of the mesh ({}); it must be below "
+                "{}",
+                index, name, shape().describe(), size);
   }
   Region region = *this;
   region.layout_.offset += index * stride;
@@ -150,9 +146,8 @@ Result<Region> Region::slice(std::string_view dimension, std::uint64_t begin, st
                              std::uint64_t step) const {
   TESON_TRY(const std::size_t place, find(dimension));
   const auto refuse = [&](std::string_view why) {
-    return fail(ErrorKind::invalid,
-                fmt::format("slicing '{}' from {} to {} by {} in the mesh ({}): {}", dimension,
-                            begin, end, step, shape().describe(), why));
+    return fail(ErrorKind::invalid, "slicing '{}' from {} to {} by {} in the mesh ({}): {}",
+                dimension, begin, end, step, shape().describe(), why);
   };
   const std::uint64_t size = layout_.dimensions[place].size;
   if (step == 0) return refuse("the step must be at least 1");
@@ -193,9 +188,9 @@ Result<Region> Region::flatten(std::string name) const {
     if (flat.size == 1) flat.stride = dimension.stride;
     if (dimension.stride != flat.size * flat.stride) {
       return fail(ErrorKind::invalid,
-                  fmt::format("{}: its ranks are not evenly spaced; a step along '{}' is {}, "
-                              "expected {}",
-                              request, dimension.name, dimension.stride, flat.size * flat.stride));
+                  "{}: its ranks are not evenly spaced; a step along '{}' is {}, "
+                  "expected {}",
+                  request, dimension.name, dimension.stride, flat.size * flat.stride);
     }
     flat.size *= dimension.size;
   }
@@ -267,18 +262,17 @@ Result<std::size_t> Region::coordinate(std::size_t element, std::string_view dim
 
 Result<std::size_t> Region::index(const std::vector<std::size_t>& coordinates) const {
   if (coordinates.size() != layout_.dimensions.size()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("{} coordinates for the {} dimensions of the mesh ({})",
-                            coordinates.size(), layout_.dimensions.size(), shape().describe()));
+    return fail(ErrorKind::invalid, "{} coordinates for the {} dimensions of the mesh ({})",
+                coordinates.size(), layout_.dimensions.size(), shape().describe());
   }
   std::size_t element = 0;
   for (std::size_t i = 0; i < coordinates.size(); ++i) {
     const auto& [name, size, stride] = layout_.dimensions[i];
     if (coordinates[i] >= size) {
       return fail(ErrorKind::invalid,
-                  fmt::format("coordinate {} is outside dimension '{}' of the mesh ({}); it must "
-                              "be below {}",
-                              coordinates[i], name, shape().describe(), size));
+                  "coordinate {} is outside dimension '{}' of the mesh ({}); it must "
+                  "be below {}",
+                  coordinates[i], name, shape().describe(), size);
     }
     element = element * size + coordinates[i];
   }

@@ -11,6 +11,7 @@
 #include "teson/actor/internal/mesh_state.h"
 #include "teson/actor/internal/runtime.h"
 #include "teson/actor/internal/trace.h"
+#include "teson/base/append.h"
 #include "teson/base/check.h"
 #include "teson/base/host_name.h"
 #include "teson/base/log.h"
@@ -185,8 +186,7 @@ std::vector<std::shared_ptr<detail::HostLink>> HostMesh::selected() const {
 
 Result<ProcMesh> HostMesh::spawn_procs(const Shape& per_host, ProcOptions options) const {
   Shape shape = hosts_.empty() ? Shape{{"host", 0}} : region_.shape();
-  shape.dimensions.insert(shape.dimensions.end(), per_host.dimensions.begin(),
-                          per_host.dimensions.end());
+  append(shape.dimensions, per_host.dimensions);
   return detail::MeshState::make(*system_->runtime_, shape, std::move(options),
                                  {.hosts = selected()});
 }

@@ -5,6 +5,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
+
 namespace teson::actor::detail {
 
 Result<void> ActorTable::add(std::uint64_t id,
@@ -36,7 +38,7 @@ void ActorTable::retire(std::uint64_t id) {
   std::vector<std::shared_ptr<LocalActor>> freed;
   {
     std::lock_guard lock(mutex_);
-    if (!actors_.contains(id) || std::ranges::count(stopped_, id) > 0) return;
+    if (!actors_.contains(id) || contains(stopped_, id)) return;
     stopped_.push_back(id);
     std::erase_if(stopped_, [&](std::uint64_t old) {
       if (stopped_.size() - freed.size() <= stopped_max || !actors_.at(old)->finished())

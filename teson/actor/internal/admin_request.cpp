@@ -28,9 +28,7 @@ Result<AdminRequest> parse_admin_request(std::string_view line) {
     return Failure(unexpected());
   const double length = seconds->get<double>();
   if (!(length > 0 && length <= AdminRequest::seconds_max)) return Failure(unexpected());
-  return AdminRequest{
-      .what = AdminRequest::What::trace,
-      .length = std::chrono::duration_cast<Duration>(std::chrono::duration<double>(length))};
+  return AdminRequest{.what = AdminRequest::What::trace, .length = from_seconds(length)};
 }
 
 std::string admin_error(const Error& error) {

@@ -12,6 +12,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "teson/base/append.h"
+#include "teson/base/argv.h"
 #include "teson/base/check.h"
 #include "teson/base/file.h"
 #include "teson/base/pidfd.h"
@@ -28,15 +30,6 @@ std::vector<std::string> merged_environment(const std::map<std::string, std::str
   }
   for (const auto& [name, value] : changes)
     result.push_back(fmt::format("{}={}", name, value));
-  return result;
-}
-
-std::vector<char*> pointers(std::vector<std::string>& strings) {
-  std::vector<char*> result;
-  result.reserve(strings.size() + 1);
-  for (auto& text : strings)
-    result.push_back(text.data());
-  result.push_back(nullptr);
   return result;
 }
 
@@ -117,13 +110,13 @@ Result<ChildProcess> ChildProcess::start(const ChildSpec& spec, std::optional<in
 
   std::vector<std::string> arguments = plan_folder(plan.actions, spec.working_folder);
   arguments.push_back(spec.program.string());
-  arguments.insert(arguments.end(), spec.arguments.begin(), spec.arguments.end());
+  append(arguments, spec.arguments);
   std::vector<std::string> environment = merged_environment(spec.environment);
   ChildProcess child;
   const int error =
       ::posix_spawn(&child.pid_, arguments.front().c_str(), &plan.actions, &plan.attributes,
-                    pointers(arguments).data(), pointers(environment).data());
-  if (error != 0) return fail_errno(fmt::format("starting '{}'", spec.program.string()), error);
+                    argv_of(arguments).data(), argv_of(environment).data());
+  if (error != 0) return fail_errno("starting", spec.program, error);
   child.reaped_ = false;
   TESON_TRY(child.pidfd_, open_pidfd(child.pid_));
   return child;

@@ -1,9 +1,6 @@
 // How an owner ends actors while their processes live on.
 
 #include <utility>
-#include <vector>
-
-#include <fmt/format.h>
 
 #include "teson/actor/internal/mesh_state.h"
 #include "teson/actor/internal/node.h"
@@ -44,9 +41,9 @@ Result<void> MeshState::stop_actors(const Targets& targets) {
 Result<void> Node::stop_hosted(std::uint64_t proc, std::uint64_t actor, Duration deadline) {
   if (proc != self_) {
     return fail(ErrorKind::invalid,
-                fmt::format("expected an actor that this process hosts, found one of {}; an actor "
-                            "of a mesh is stopped by ActorMesh::stop",
-                            routes_.where(proc)));
+                "expected an actor that this process hosts, found one of {}; an actor "
+                "of a mesh is stopped by ActorMesh::stop",
+                routes_.where(proc));
   }
   const auto pending = pending_->begin({self_}, now() + deadline);
   const auto taken =

@@ -13,6 +13,7 @@
 #include "teson/actor/internal/remote_proc.h"
 #include "teson/actor/internal/runtime.h"
 #include "teson/base/clock.h"
+#include "teson/base/contains.h"
 #include "teson/base/world.h"
 #include "teson/net/socket.h"
 
@@ -73,7 +74,7 @@ class Tracing {
   void add_new(const MeshState::Members& members) {
     for (const auto& proc : members.procs) {
       if (!proc->alive() || !proc->attached()) continue;
-      if (std::find(others_.begin(), others_.end(), proc) != others_.end()) continue;
+      if (contains(others_, proc)) continue;
       others_.push_back(proc);
       procs_.push_back({.proc = proc->id(),
                         .pid = proc->pid(),

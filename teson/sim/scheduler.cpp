@@ -9,6 +9,7 @@
 #include <pthread.h>
 #include <semaphore.h>
 
+#include "teson/base/append.h"
 #include "teson/base/check.h"
 
 namespace teson::sim {
@@ -247,8 +248,7 @@ void Scheduler::stand_still() {
 void Scheduler::poll_waiting() {
   polled_.clear();
   for (const Task* const task : living_) {
-    if (task->state == Task::State::waiting)
-      polled_.insert(polled_.end(), task->fds.begin(), task->fds.end());
+    if (task->state == Task::State::waiting) append(polled_, task->fds);
   }
   if (polled_.empty() || ::poll(polled_.data(), polled_.size(), 0) <= 0) return;
   std::size_t at = 0;

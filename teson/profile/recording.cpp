@@ -8,6 +8,8 @@
 #include <tuple>
 #include <utility>
 
+#include "teson/base/append.h"
+
 namespace teson::profile {
 namespace {
 
@@ -90,7 +92,7 @@ class ModuleTrack {
   void finish() {
     if (spans_.empty()) return;
     recording_.tracks.emplace_back("modules");
-    recording_.spans.insert(recording_.spans.end(), spans_.begin(), spans_.end());
+    append(recording_.spans, spans_);
   }
 
  private:

@@ -15,6 +15,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
 #include "teson/net/codec.h"
@@ -98,16 +99,14 @@ Result<void> make_file(const std::filesystem::path& path) {
   const int linked = ::link(temporary.c_str(), path.c_str());
   const int error_number = errno;
   ::unlink(temporary.c_str());
-  if (linked != 0 && error_number != EEXIST)
-    return fail_errno(fmt::format("make '{}'", path.string()), error_number);
+  if (linked != 0 && error_number != EEXIST) return fail_errno("make", path, error_number);
   return sync_folder(path.has_parent_path() ? path.parent_path() : ".");
 }
 
 }  // namespace
 
 Result<RecordStore> RecordStore::open(const std::filesystem::path& path) {
-  if (std::error_code ignored; !std::filesystem::exists(path, ignored))
-    TESON_TRY_VOID(make_file(path));
+  if (!file_exists(path)) TESON_TRY_VOID(make_file(path));
   RecordStore store;
   store.path_ = path;
   TESON_TRY(store.file_, open_file(path, O_RDWR));
@@ -136,13 +135,11 @@ Result<RecordStore> RecordStore::open(const std::filesystem::path& path) {
   store.generation_ = newest.generation;
   store.stored_ = std::move(newest.stored);
   store.mirrored_ = slots[0] && slots[1] && slots[0]->generation == slots[1]->generation;
-  struct stat info{};
-  if (::fstat(store.file_.get(), &info) != 0)
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto info, stat_file(store.file_.get(), path));
   if (static_cast<std::size_t>(info.st_size) < 2 * slot_bytes) {
     // A truncated file gets its blocks back before they are needed.
     if (const int error = ::posix_fallocate(store.file_.get(), 0, 2 * slot_bytes); error != 0) {
-      return fail_errno(fmt::format("allocate '{}'", path.string()), error);
+      return fail_errno("allocate", path, error);
     }
   }
   return store;
@@ -213,7 +210,7 @@ Result<void> RecordStore::write_slot(int slot, const std::string& bytes) {
     const auto at = static_cast<off_t>(slot_bytes) * slot + static_cast<off_t>(done);
     const ssize_t count = ::pwrite(file_.get(), bytes.data() + done, bytes.size() - done, at);
     if (count < 0 && errno == EINTR) continue;
-    if (count < 0) return fail_errno(fmt::format("write '{}'", path_.string()), errno);
+    if (count < 0) return fail_errno("write", path_, errno);
     done += static_cast<std::size_t>(count);
   }
   return sync_file(file_.get(), path_);

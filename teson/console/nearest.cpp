@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "teson/base/contains.h"
+
 namespace teson::console {
 namespace {
 
@@ -49,7 +51,7 @@ std::string nearest(std::string_view word, const std::vector<std::string>& candi
     }
   }
   // A bare key without its table: compare with what stands after the dot.
-  if (best.empty() && word.find('.') == std::string_view::npos) {
+  if (best.empty() && !contains(word, '.')) {
     for (const std::string& candidate : candidates) {
       const std::size_t distance = edit_distance(word, last_part(candidate));
       if (3 * distance > word.size()) continue;

@@ -7,6 +7,7 @@
 
 #include <fcntl.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/console/output.h"
 
@@ -45,7 +46,7 @@ bool starts_with_value(std::string_view text) {
   const auto first = static_cast<unsigned char>(text[1]);
   const std::string_view word = text.substr(1, text.find_first_of(" \n", 1) - 1);
   return std::isdigit(first) != 0 || std::isupper(first) != 0 || first == '\'' ||
-         word.find(':') != std::string_view::npos;
+         contains(word, ':');
 }
 
 }  // namespace

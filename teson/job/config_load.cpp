@@ -7,6 +7,7 @@
 #include <sys/stat.h>
 #include <toml++/toml.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/console/nearest.h"
 #include "teson/console/output.h"
@@ -76,7 +77,7 @@ class Reader {
       : name_(std::move(name)), cites_lines_(cites_lines) {}
 
   void read(std::string_view text) {
-    if (text.find('\0') != std::string_view::npos) {
+    if (contains(text, '\0')) {
       problem({1, 1}, "expected a TOML file, found a binary one");
       return;
     }
@@ -100,8 +101,7 @@ class Reader {
   void override_with(const std::string& text) {
     const std::size_t equals = text.find('=');
     // A URL may hold credentials.
-    const std::string shown =
-        text.substr(0, text.find("://") == std::string::npos ? text.size() : equals);
+    const std::string shown = text.substr(0, contains(text, "://") ? equals : text.size());
     where_ = fmt::format("--set {}",
                          console::truncate_to_width(console::printable(shown), name_columns_max));
     if (equals == std::string::npos || equals == 0) {
@@ -244,8 +244,7 @@ class Reader {
         key.kind != ValueKind::text || (!text.empty() && (text[0] == '"' || text[0] == '\''));
     const bool bare_entry = key.kind == ValueKind::list &&
                             (text.empty() || (text[0] != '[' && text[0] != '"' && text[0] != '\''));
-    if (as_toml && !bare_entry && text.find('\n') == std::string::npos &&
-        count_dots(text) <= dots_max) {
+    if (as_toml && !bare_entry && !contains(text, '\n') && count_dots(text) <= dots_max) {
       const auto parsed = parse_value(text);
       if (const auto* node = parsed ? parsed->get("v") : nullptr;
           node != nullptr && parsed->size() == 1)

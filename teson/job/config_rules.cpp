@@ -7,6 +7,8 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/append.h"
+#include "teson/base/contains.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/processor.h"
 #include "teson/base/url.h"
@@ -34,7 +36,7 @@ using Problems = std::vector<ConfigProblem>;
 
 void check_names(const Config& config, Problems& out) {
   const std::string& name = config.run.name;
-  if (name == "." || name == ".." || name.find('/') != std::string::npos) {
+  if (name == "." || name == ".." || contains(name, '/')) {
     out.push_back({{"run.name"}, fmt::format("expected a name without '/', found \"{}\"", name)});
   }
 }
@@ -68,11 +70,11 @@ void check_corpus(const Config& config, Problems& out) {
 std::vector<std::string> keys_of(const Config& config, const std::string& message) {
   std::vector<std::string> given, others;
   for (const ConfigKey& key : config_keys()) {
-    if (message.find(key.name) == std::string::npos) continue;
+    if (!contains(message, key.name)) continue;
     const bool is_given = key.optional && !std::holds_alternative<std::monostate>(key.read(config));
     (is_given ? given : others).push_back(key.name);
   }
-  given.insert(given.end(), others.begin(), others.end());
+  append(given, others);
   return given;
 }
 
@@ -191,8 +193,7 @@ void check_module(const Config& config, Problems& out) {
         std::pair("data.validation_dataset", &config.data.validation_dataset),
         std::pair("data.collate", &config.data.collate)}) {
     if (name->empty()) continue;
-    if (check_feature(config, key, Feature::python_functions, out) &&
-        name->find(':') == std::string::npos)
+    if (check_feature(config, key, Feature::python_functions, out) && !contains(*name, ':'))
       out.push_back({{key}, fmt::format("expected FILE.py:NAME, found \"{}\"", *name)});
   }
   if (is_built_in(config)) return;
@@ -270,7 +271,7 @@ void check_url(const char* key, const std::string& url, Problems& out) {
     out.push_back(
         {{key}, "expected a local path, or a URL that begins with s3://, gs:// or az://"});
   } else if (bucket.empty() || bucket.find_first_of("@:") != std::string::npos ||
-             url.find('?') != std::string::npos) {
+             contains(url, '?')) {
     out.push_back({{key},
                    "expected SCHEME://BUCKET/PATH; give credentials and the endpoint in the "
                    "environment (docs/guides/object_storage.md)"});
@@ -327,7 +328,7 @@ void check_cluster(const Config& config, Problems& out) {
   std::vector<int> fitting;
   for (int shards = 1; lanes % shards == 0; shards *= 2)
     fitting.push_back(shards);
-  if (std::find(fitting.begin(), fitting.end(), cluster.shards) == fitting.end()) {
+  if (!contains(fitting, cluster.shards)) {
     out.push_back({{"cluster.shards", "batch.lanes"},
                    fmt::format("expected a power of two that divides batch.lanes = {}, found {}; "
                                "{} fit",

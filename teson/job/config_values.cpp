@@ -3,6 +3,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/utf8.h"
 #include "teson/console/terminal_text.h"
 #include "teson/job/config_keys.h"
@@ -98,8 +99,7 @@ std::string expected_of(const ConfigKey& key) {
 bool check_value(const ConfigKey& key, const ConfigValue& value) {
   if (std::holds_alternative<std::monostate>(value)) return key.optional;
   const auto* text = std::get_if<std::string>(&value);
-  if (text != nullptr && !key.choices.empty())
-    return std::find(key.choices.begin(), key.choices.end(), *text) != key.choices.end();
+  if (text != nullptr && !key.choices.empty()) return contains(key.choices, *text);
   switch (key.kind) {
     case ValueKind::boolean:
       return std::holds_alternative<bool>(value);

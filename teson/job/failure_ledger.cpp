@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "teson/base/contains.h"
+
 namespace teson::job {
 namespace {
 
@@ -79,7 +81,7 @@ void FailureLedger::fenced(std::uint64_t, Instant at) {
 void FailureLedger::started(std::uint64_t epoch, const std::vector<int>& members, Instant at) {
   for (std::size_t i = 0; i < rows_.size(); ++i) {
     FailureRow& row = rows_[i];
-    const bool listed = std::find(members.begin(), members.end(), row.replica) != members.end();
+    const bool listed = contains(members, row.replica);
     if (row.reconfigure_ms || at < row.detected || (listed && !progress_[i].replaced)) continue;
     row.reconfigure_ms = between(row.detected, at);
     progress_[i].start_epoch = epoch;

@@ -7,9 +7,9 @@
 #include <fcntl.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
@@ -46,7 +46,7 @@ Result<Arguments> arguments_of(std::string_view text, std::string_view list) {
     }
     const std::string name(part.substr(0, equals));
     const std::vector<std::string> known = {"replica", "step", "phase", "every", "seed", "count"};
-    if (std::find(known.begin(), known.end(), name) == known.end()) {
+    if (!contains(known, name)) {
       const std::string near = console::nearest(name, known);
       return wrong(
           text,
@@ -197,7 +197,7 @@ Result<FaultPlan> parse_faults(const std::vector<std::string>& texts) {
       continue;
     }
     TESON_TRY(Fault fault, fault_of(text, *kind, arguments));
-    if (std::find(plan.faults.begin(), plan.faults.end(), fault) != plan.faults.end()) {
+    if (contains(plan.faults, fault)) {
       return wrong(text, "the same fault is named twice; each fires once");
     }
     fault.text = text;
@@ -241,7 +241,7 @@ Result<bool> claim_fault(const std::filesystem::path& faults, const Fault& fault
   const std::string path = file_of(faults, fault);
   const int made = ::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0644);
   if (made < 0 && errno == EEXIST) return false;
-  if (made < 0) return fail_errno(fmt::format("claim fault '{}'", path), errno);
+  if (made < 0) return fail_errno("claim fault", path, errno);
   const Fd file(made);
   TESON_TRY_VOID(write_all(file.get(), fmt::format("{}\n", wall_ns), path));
   return true;

@@ -90,20 +90,18 @@ Result<void> require(const Config& config, Feature feature) {
   if (supports(config, feature)) return {};
   const FeatureRow& row = row_of(feature);
   if (is_script(config)) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("a run of `teson {}` does not support {}, since its script owns the model",
-                    config.script.torchrun ? "torchrun" : "launch", row.name));
+    return fail(ErrorKind::invalid,
+                "a run of `teson {}` does not support {}, since its script owns the model",
+                config.script.torchrun ? "torchrun" : "launch", row.name);
   }
   const Support support = row.kinds.at(column_of(config));
   if (support == Support::graph || support == Support::not_eager) {
-    return fail(ErrorKind::invalid,
-                fmt::format(R"(train.engine = "{}" does not support {}; set it to "graph")",
-                            to_string(config.train.engine.value_or(EngineKind::graph)), row.name));
+    return fail(ErrorKind::invalid, R"(train.engine = "{}" does not support {}; set it to "graph")",
+                to_string(config.train.engine.value_or(EngineKind::graph)), row.name);
   }
   const std::string cause = fmt::format(fmt::runtime(row.cause), fmt::arg("name", row.name),
                                         fmt::arg("kind", kind_names.at(column_of(config))));
-  return fail(ErrorKind::invalid, fmt::format("{}; {}", cause, row.remedy));
+  return fail(ErrorKind::invalid, "{}; {}", cause, row.remedy);
 }
 
 }  // namespace teson::job

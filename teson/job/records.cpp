@@ -25,8 +25,7 @@ Result<off_t> end_of_last_line(int fd, off_t size, const std::filesystem::path& 
     const off_t begin = std::max<off_t>(0, end - static_cast<off_t>(block_bytes));
     block.resize(static_cast<std::size_t>(end - begin));
     const ssize_t got = ::pread(fd, block.data(), block.size(), begin);
-    if (got != static_cast<ssize_t>(block.size()))
-      return fail_errno(fmt::format("read '{}'", path.string()), errno);
+    if (got != static_cast<ssize_t>(block.size())) return fail_errno("read", path, errno);
     const std::size_t newline = block.rfind('\n');
     if (newline != std::string::npos) return begin + static_cast<off_t>(newline) + 1;
     end = begin;
@@ -41,8 +40,7 @@ bool is_record(std::string_view line) {
 /// What a crash may have left after the last newline: completed if it is a whole record, else cut
 /// off.
 Result<void> mend_end(int fd, const std::filesystem::path& path) {
-  struct stat info{};
-  if (::fstat(fd, &info) != 0) return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto info, stat_file(fd, path));
   TESON_TRY(const off_t end, end_of_last_line(fd, info.st_size, path));
   const off_t rest = info.st_size - end;
   if (rest == 0) return {};
@@ -52,8 +50,7 @@ Result<void> mend_end(int fd, const std::filesystem::path& path) {
       return write_all(fd, "\n", path);
     }
   }
-  if (::ftruncate(fd, end) != 0)
-    return fail_errno(fmt::format("cut the last line of '{}'", path.string()), errno);
+  if (::ftruncate(fd, end) != 0) return fail_errno("cut the last line of", path, errno);
   return {};
 }
 
@@ -71,7 +68,7 @@ Result<void> for_each_line(const std::filesystem::path& path, const Take& take,
   for (std::int64_t number = 1;;) {
     const ssize_t got = ::read(file.get(), block.data(), block.size());
     if (got < 0 && errno == EINTR) continue;
-    if (got < 0) return fail_errno(fmt::format("read '{}'", path.string()), errno);
+    if (got < 0) return fail_errno("read", path, errno);
     if (got == 0) {
       if (!text.empty() && offset == nullptr) (void)take(std::string_view(text));
       return {};

@@ -48,7 +48,7 @@ Result<std::vector<fs::path>> entries_of(const fs::path& dir) {
   for (fs::directory_iterator entry(dir, code), end; !code && entry != end; entry.increment(code)) {
     entries.push_back(entry->path());
   }
-  if (code) return fail_errno(fmt::format("list folder '{}'", dir.string()), code.value());
+  if (code) return fail_errno("list folder", dir, code.value());
   return entries;
 }
 
@@ -63,7 +63,7 @@ Result<void> move_aside(const RunPaths& paths) {
     const fs::path target = paths.dir / fmt::format("previous-{}", number);
     if (::mkdir(target.c_str(), 0755) != 0) {
       if (errno == EEXIST) continue;
-      return fail_errno(fmt::format("make folder '{}'", target.string()), errno);
+      return fail_errno("make folder", target, errno);
     }
     for (const fs::path& entry : old) {
       if (std::rename(entry.c_str(), (target / entry.filename()).c_str()) != 0) {
@@ -105,8 +105,7 @@ Result<void> check_same_run(const RunPaths& paths, const Config& config) {
 
 Result<void> check_space(const fs::path& dir, std::uint64_t bytes_free_min) {
   struct statvfs info{};
-  if (::statvfs(dir.c_str(), &info) != 0)
-    return fail_errno(fmt::format("look at '{}'", dir.string()), errno);
+  if (::statvfs(dir.c_str(), &info) != 0) return fail_errno("look at", dir, errno);
   const std::uint64_t free = std::uint64_t{info.f_bavail} * info.f_frsize;
   if (free >= bytes_free_min) return {};
   return fail(
@@ -166,9 +165,7 @@ fs::path RunPaths::worker_log(int replica) const {
 
 Result<std::string> read_secret(const fs::path& path) {
   TESON_TRY(const Fd file, open_file(path, O_RDONLY));
-  struct stat info{};
-  if (::fstat(file.get(), &info) != 0)
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto info, stat_file(file.get(), path));
   if ((info.st_mode & 077) != 0) {
     return fail(ErrorKind::invalid,
                 fmt::format("'{}' may be read by others (mode {:o}); expected mode 600",
@@ -258,7 +255,7 @@ Result<RunFolder> RunFolder::open(const fs::path& dir, const Config& config,
   std::error_code code;
   RunFolder folder;
   folder.paths_.dir = fs::absolute(dir, code);
-  if (code) return fail_errno(fmt::format("find folder '{}'", dir.string()), code.value());
+  if (code) return fail_errno("find folder", dir, code.value());
   // Looked at before anything is written, so that a wrong folder stays as it is.
   TESON_TRY(const std::vector<fs::path> entries, entries_of(folder.paths_.dir));
   bool foreign = false, ours = false;

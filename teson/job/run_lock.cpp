@@ -62,8 +62,7 @@ Result<RunLock> RunLock::take(const fs::path& folder, std::string_view name,
                     folder.string(), file_free.error().message));
   }
   if (!*file_free) return in_use();
-  if (::ftruncate(lock.file_.get(), 0) != 0)
-    return fail_errno(fmt::format("write '{}'", path.string()), errno);
+  if (::ftruncate(lock.file_.get(), 0) != 0) return fail_errno("write", path, errno);
   // The time tells holders apart that have the same pid and host name, as containers do.
   TESON_TRY_VOID(write_all(
       lock.file_.get(),

@@ -7,6 +7,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
+
 namespace teson::job {
 namespace {
 
@@ -23,8 +25,8 @@ std::vector<ConfigProblem> check_torchrun_keys(const Config& config) {
   if (config.cluster.min_replicas > config.cluster.replicas)
     out.push_back({{"cluster.min_replicas"}, "must be at most --replicas"});
   for (const ConfigKey& key : config_keys()) {
-    if (key.table() == "run" || key.table() == "script" ||
-        std::ranges::count(applying, key.name) > 0 || key.read(config) == key.read(defaults))
+    if (key.table() == "run" || key.table() == "script" || contains(applying, key.name) ||
+        key.read(config) == key.read(defaults))
       continue;
     out.push_back(
         {{key.name},
@@ -62,7 +64,7 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
   for (const ConfigKey& key : config_keys()) {
     const std::string_view table = key.table();
     if (table == "run" || table == "checkpoint" || table == "script" ||
-        std::ranges::count(applying, key.name) > 0 || key.read(config) == key.read(defaults))
+        contains(applying, key.name) || key.read(config) == key.read(defaults))
       continue;
     out.push_back({{key.name},
                    "`teson launch` does not support this key; leave it out "

@@ -5,8 +5,6 @@
 #include <iterator>
 #include <string_view>
 
-#include <fmt/format.h>
-
 #include "teson/console/terminal_text.h"
 
 namespace teson::job {
@@ -34,11 +32,9 @@ Result<SkippedBatches> SkippedBatches::parse(const std::vector<std::string>& ent
     const std::int64_t last =
         dash == std::string::npos ? first : batch_number(entry.substr(dash + 1));
     if (first <= previous || last < first) {
-      return fail(
-          ErrorKind::invalid,
-          fmt::format(
-              "expected a list like [\"5\", \"10-20\"], ascending, from {} to {}, found \"{}\"",
-              previous + 1, batch_number_max, console::printable(entry)));
+      return fail(ErrorKind::invalid,
+                  "expected a list like [\"5\", \"10-20\"], ascending, from {} to {}, found \"{}\"",
+                  previous + 1, batch_number_max, console::printable(entry));
     }
     const std::int64_t step = first - skipped;
     skipped += last - first + 1;

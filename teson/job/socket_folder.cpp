@@ -62,15 +62,13 @@ Result<void> make_inner(const fs::path& path) {
   struct stat there{};
   if (::mkdir((path / "s").c_str(), 0700) == 0) return {};
   if (errno == EEXIST && is_folder_of_ours(path / "s", there)) return {};
-  return fail_errno(fmt::format("make a folder in '{}'", path.string()), errno);
+  return fail_errno("make a folder in", path, errno);
 }
 
 /// Locks a folder that was just made, and finishes it.
 Result<Fd> take_folder(const fs::path& path) {
   TESON_TRY(Fd lock, open_file(path, O_RDONLY | O_DIRECTORY | O_NOFOLLOW));
-  struct stat held{};
-  if (::fstat(lock.get(), &held) != 0)
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto held, stat_file(lock.get(), path));
   if (held.st_uid != ::geteuid() || (held.st_mode & 077) != 0) {
     return fail(ErrorKind::failed,
                 fmt::format("'{}' is a folder of another user or open to others; expected one of "
@@ -79,7 +77,7 @@ Result<Fd> take_folder(const fs::path& path) {
   }
   // Who looks for stale ones holds it for a moment.
   while (::flock(lock.get(), LOCK_EX) != 0) {
-    if (errno != EINTR) return fail_errno(fmt::format("lock '{}'", path.string()), errno);
+    if (errno != EINTR) return fail_errno("lock", path, errno);
   }
   TESON_TRY_VOID(make_inner(path));
   return lock;
@@ -89,8 +87,7 @@ Result<Fd> take_folder(const fs::path& path) {
 
 Result<OwnedSocketFolder> make_socket_folder(const fs::path& base) {
   std::string path = (base / (std::string(prefix) + "XXXXXX")).string();
-  if (::mkdtemp(path.data()) == nullptr)
-    return fail_errno(fmt::format("make a folder in '{}'", base.string()), errno);
+  if (::mkdtemp(path.data()) == nullptr) return fail_errno("make a folder in", base, errno);
   auto lock = take_folder(path);
   if (!lock) {
     remove_socket_folder(path);
@@ -107,7 +104,7 @@ Result<bool> restore_socket_folder(OwnedSocketFolder& folder) {
   if (same && is_folder_of_ours(folder.sockets(), inner)) return false;
   if (same) return make_inner(folder.path).map([] { return true; });
   if (::mkdir(folder.path.c_str(), 0700) != 0 && errno != EEXIST)
-    return fail_errno(fmt::format("make folder '{}'", folder.path.string()), errno);
+    return fail_errno("make folder", folder.path, errno);
   TESON_TRY(folder.lock, take_folder(folder.path));
   return true;
 }

@@ -8,6 +8,7 @@
 #include <string_view>
 #include <utility>
 
+#include "teson/base/append.h"
 #include "teson/plan/blocks.h"
 #include "teson/plan/buckets.h"
 #include "teson/plan/memory.h"
@@ -50,8 +51,7 @@ std::vector<Unit> units_of(const Model& model, bool whole_blocks) {
     const std::span block(std::exchange(begin, end), end);
     for (const Unit& norm : block) {
       for (Unit& unit : block) {
-        if (unit.has_matrix && !norm.has_matrix)
-          unit.reads.insert(unit.reads.end(), norm.reads.begin(), norm.reads.end());
+        if (unit.has_matrix && !norm.has_matrix) append(unit.reads, norm.reads);
       }
     }
   }

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <array>
 
+#include "teson/base/contains.h"
+
 namespace teson::plan {
 namespace {
 
@@ -36,8 +38,7 @@ std::span<const Device> devices() {
 
 const Device* find_product(std::string_view description) {
   for (const Device& device : known_devices) {
-    if (device.is_gpu() && description.find(device.product) != std::string_view::npos)
-      return &device;
+    if (device.is_gpu() && contains(description, device.product)) return &device;
   }
   return nullptr;
 }

@@ -6,6 +6,7 @@
 #include <span>
 #include <vector>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/lane_tree.h"
 #include "teson/quorum/deal.h"
 
@@ -67,7 +68,7 @@ int lane_sums_in_recovery(const job::Config& config, const Mesh& mesh) {
   if (fewest == mesh.replicas) return lane_sums(mesh);
   const int lanes = mesh.all_waves;
   const auto deal = quorum::buddy_deal(quorum::choose_weights(lanes, mesh.replicas));
-  int peak = std::bit_width(static_cast<unsigned>((lanes + fewest - 1) / fewest));
+  int peak = std::bit_width(static_cast<unsigned>(ceil_div(lanes, fewest)));
   // A worker holds the most partial sums one lane before a power of two.
   const auto aligned = static_cast<int>(std::bit_floor(static_cast<unsigned>(mesh.waves)));
   for (const int done :

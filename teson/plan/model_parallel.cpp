@@ -4,6 +4,7 @@
 #include <numeric>
 #include <vector>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/module_name.h"
 #include "teson/job/recompute.h"
 #include "teson/plan/memory.h"
@@ -52,14 +53,14 @@ Model worker_model(const Model& whole, const job::Config& config) {
             .vocabulary = whole.vocabulary / tensor,
             .dimension = whole.dimension,
             .tied_head = whole.tied_head,
-            .block_width = (whole.block_width + ranks - 1) / ranks,
+            .block_width = ceil_div(whole.block_width, ranks),
             .all_widths = whole.all_widths * kept / cluster.pipeline_parallel / ranks,
-            .blocks = (whole.blocks * kept / cluster.pipeline_parallel + ranks - 1) / ranks,
+            .blocks = ceil_div(whole.blocks * kept / cluster.pipeline_parallel, ranks),
             .runs_python = whole.runs_python};
   for (std::size_t i = 0; i < stages.size(); ++i) {
     if (stages[i] != largest) continue;
     job::Parameter parameter = whole.parameters[i];
-    parameter.elements = (parameter.elements + tensor - 1) / tensor;
+    parameter.elements = ceil_div(parameter.elements, tensor);
     own.add(std::move(parameter));
   }
   return own;

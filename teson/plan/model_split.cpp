@@ -2,12 +2,12 @@
 
 #include <algorithm>
 #include <limits>
-#include <numeric>
 #include <optional>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/module_name.h"
 #include "teson/job/parameter_groups.h"
 
@@ -26,9 +26,7 @@ std::optional<TensorSplit> split_of(const TensorPlan& plan, const job::Parameter
   const auto divides = [&](std::size_t dimension) {
     return parameter.shape[dimension] % degree == 0;
   };
-  const auto has = [&](std::string_view part) {
-    return parameter.name.find(part) != std::string_view::npos;
-  };
+  const auto has = [&](std::string_view part) { return contains(parameter.name, part); };
   std::optional<std::size_t> planned;
   if (rank == 1 || rank == 2) {
     if (is_in(plan.vocabulary_parallel, parameter)) {
@@ -60,9 +58,8 @@ Result<TensorPlan> plan_of(const job::ModelSection& model, const TensorPlan& own
       if (std::ranges::any_of(parameters,
                               [&](const auto& each) { return names_module(pattern, each.name); }))
         continue;
-      return fail(ErrorKind::invalid,
-                  fmt::format("{}: \"{}\" matches no module; one of the parameters is {}", key,
-                              pattern, parameters[parameters.size() / 2].name));
+      return fail(ErrorKind::invalid, "{}: \"{}\" matches no module; one of the parameters is {}",
+                  key, pattern, parameters[parameters.size() / 2].name);
     }
   }
   return TensorPlan{model.column_parallel, model.row_parallel, own.vocabulary_parallel};
@@ -131,9 +128,8 @@ Result<std::vector<TensorSplit>> split_tensors(const job::Config& config, const 
   std::vector<int> fitting{1};
   for (int tried = 2; tried <= 64; ++tried)
     if (attempt(tried).empty()) fitting.push_back(tried);
-  return fail(ErrorKind::invalid,
-              fmt::format("cluster.tensor_parallel = {} does not divide {}; {} fit", degree,
-                          obstacle, fmt::join(fitting, ", ")));
+  return fail(ErrorKind::invalid, "cluster.tensor_parallel = {} does not divide {}; {} fit", degree,
+              obstacle, fmt::join(fitting, ", "));
 }
 
 Result<std::vector<int>> assign_stages(const job::ParameterTable& parameters, int stages) {
@@ -150,11 +146,10 @@ Result<std::vector<int>> assign_stages(const job::ParameterTable& parameters, in
     if (!costs.empty()) costs.back() += static_cast<double>(parameter.elements);
   }
   if (std::ssize(costs) < stages) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("cluster.pipeline_parallel: expected at most one stage for each of the "
-                    "model's {} blocks (the members of a ModuleList or Sequential), found {}",
-                    costs.size(), stages));
+    return fail(ErrorKind::invalid,
+                "cluster.pipeline_parallel: expected at most one stage for each of the "
+                "model's {} blocks (the members of a ModuleList or Sequential), found {}",
+                costs.size(), stages);
   }
   const std::vector<std::size_t> ends = balanced_runs(costs, static_cast<std::size_t>(stages));
   std::vector<int> assigned(blocks.size());

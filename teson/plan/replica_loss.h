@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "teson/base/ceil_div.h"
 #include "teson/job/config.h"
 
 namespace teson::plan {
@@ -16,7 +17,7 @@ struct WaveCount {
   int waves = 1;     ///< of a step
   int replicas = 2;  ///< at least 2
 
-  int with_all() const { return (waves + replicas - 1) / replicas; }
+  int with_all() const { return ceil_div(waves, replicas); }
   int with_one_lost() const { return (waves + replicas - 2) / (replicas - 1); }
   /// 0.25 for a step that computes for a quarter longer.
   double slowdown() const { return static_cast<double>(with_one_lost()) / with_all() - 1; }

@@ -10,6 +10,7 @@
 #include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/append.h"
 #include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
 #include "teson/job/parallel_rules.h"
@@ -323,7 +324,7 @@ std::string evaluation_warning(const GpuMemory& memory) {
 std::string to_text(const Plan& plan) {
   const auto& cluster = plan.config.cluster;
   std::vector<WorkerPlan> workers{plan.worker};
-  workers.insert(workers.end(), plan.others.begin(), plan.others.end());
+  append(workers, plan.others);
   std::vector<std::string> counts;
   if (plan.frozen > 0)
     counts.push_back(fmt::format("{} trained", fmt::group_digits(plan.parameters - plan.frozen)));

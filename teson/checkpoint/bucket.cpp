@@ -37,7 +37,7 @@ class BucketDisk final : public SystemDisk {
   Result<void> make_folder(const fs::path& /*path*/) override { return {}; }
   Result<Fd> create(const fs::path& path) override {
     Fd file(::memfd_create("upload", MFD_CLOEXEC));
-    if (!file) return fail_errno(fmt::format("buffer '{}'", path.string()), errno);
+    if (!file) return fail_errno("buffer", path, errno);
     return file;
   }
   Result<void> sync(int fd, const fs::path& path) override {
@@ -101,7 +101,7 @@ Result<nlohmann::json> ask_bucket(const char* action, const fs::path& url, nlohm
   if (answer) return answer;
   helper.reset();
   if (answer.error().kind == ErrorKind::aborted)
-    return fail(ErrorKind::aborted, fmt::format("stopped waiting for '{}'", url.string()));
+    return fail(ErrorKind::aborted, "stopped waiting for '{}'", url.string());
   return fail(ErrorKind::failed, answer.error().message);
 }
 

@@ -6,6 +6,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/append.h"
 #include "teson/base/check.h"
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
@@ -68,7 +69,7 @@ std::vector<Piece> order_of(const std::vector<std::vector<Part>>& parts, std::si
   std::uint64_t stored = 0;
   for (const auto& of_rank : parts) {
     const Part& part = of_rank.at(number);
-    pieces.insert(pieces.end(), part.pieces.begin(), part.pieces.end());
+    append(pieces, part.pieces);
     if (part.pieces.empty() && part.bytes > 0) pieces.push_back({stored, part.bytes});
     stored += part.bytes;
   }
@@ -553,7 +554,7 @@ Result<std::vector<fs::path>> Store::clean_stale() const {
       stale.push_back(at->path());
   }
   if (code && code != std::errc::no_such_file_or_directory) {
-    return fail_errno(fmt::format("list '{}'", root_.string()), code.value());
+    return fail_errno("list", root_, code.value());
   }
   std::vector<fs::path> removed;
   for (const auto& path : stale) {

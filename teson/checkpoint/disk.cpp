@@ -44,7 +44,7 @@ Result<std::map<std::string, std::uint64_t>> Disk::list(const fs::path& folder) 
     sizes.emplace(at->path().filename(), at->file_size(no_file));
   }
   if (!code || code == std::errc::no_such_file_or_directory) return sizes;
-  return fail_errno(fmt::format("list '{}'", folder.string()), code.value());
+  return fail_errno("list", folder, code.value());
 }
 
 Result<bool> Disk::contains(const fs::path& path) {
@@ -56,9 +56,7 @@ Result<Disk::Source> Disk::open(const fs::path& path) {
   if (contains(path) == false) return Source{};
   const auto file = std::make_shared<Fd>();
   TESON_TRY(*file, open_file(path, O_RDONLY));
-  struct stat info{};
-  if (::fstat(file->get(), &info) != 0)
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto info, stat_file(file->get(), path));
   return Source{.size = static_cast<std::uint64_t>(info.st_size),
                 .read = [file, path](std::uint64_t offset, std::span<std::byte> into) {
                   return read_at(file->get(), offset, into, path);
@@ -68,14 +66,13 @@ Result<Disk::Source> Disk::open(const fs::path& path) {
 Result<std::uint64_t> SystemDisk::free_bytes(const fs::path& folder) {
   struct statvfs info{};
   if (::statvfs(folder.c_str(), &info) != 0) {
-    return fail_errno(fmt::format("statvfs '{}'", folder.string()), errno);
+    return fail_errno("statvfs", folder, errno);
   }
   return static_cast<std::uint64_t>(info.f_bavail) * info.f_frsize;
 }
 
 Result<void> SystemDisk::make_folder(const fs::path& path) {
-  if (::mkdir(path.c_str(), 0755) != 0)
-    return fail_errno(fmt::format("mkdir '{}'", path.string()), errno);
+  if (::mkdir(path.c_str(), 0755) != 0) return fail_errno("mkdir", path, errno);
   return {};
 }
 
@@ -106,7 +103,7 @@ Result<void> SystemDisk::rename(const fs::path& from, const fs::path& to) {
 
 Result<void> SystemDisk::remove(const fs::path& path) {
   if (std::remove(path.c_str()) != 0 && errno != ENOENT) {
-    return fail_errno(fmt::format("remove '{}'", path.string()), errno);
+    return fail_errno("remove", path, errno);
   }
   return {};
 }

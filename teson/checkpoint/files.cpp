@@ -1,7 +1,5 @@
 #include "teson/checkpoint/files.h"
 
-#include <fmt/format.h>
-
 #include "teson/checkpoint/bucket.h"
 
 namespace teson::checkpoint {
@@ -28,21 +26,21 @@ Result<InputFile> InputFile::open(const fs::path& path) {
   input.path_ = path;
   TESON_TRY(input.source_, disk_at(path).open(path));
   if (input.source_.read) return input;
-  return fail(ErrorKind::invalid, fmt::format("'{}' is missing", path.string()));
+  return fail(ErrorKind::invalid, "'{}' is missing", path.string());
 }
 
 Result<void> InputFile::read(std::uint64_t offset, std::span<std::byte> into) const {
   TESON_TRY(const std::size_t got, source_.read(offset, into));
   if (got == into.size()) return {};
-  return fail(ErrorKind::invalid, fmt::format("'{}' ends at byte {}, {} bytes short",
-                                              path_.string(), offset + got, into.size() - got));
+  return fail(ErrorKind::invalid, "'{}' ends at byte {}, {} bytes short", path_.string(),
+              offset + got, into.size() - got);
 }
 
 Result<std::string> read_text(const fs::path& path, std::size_t bytes_max) {
   TESON_TRY(const InputFile file, InputFile::open(path));
   if (file.size() > bytes_max) {
-    return fail(ErrorKind::invalid, fmt::format("'{}' has {} bytes, expected at most {}",
-                                                path.string(), file.size(), bytes_max));
+    return fail(ErrorKind::invalid, "'{}' has {} bytes, expected at most {}", path.string(),
+                file.size(), bytes_max);
   }
   std::string text(file.size(), '\0');
   TESON_TRY_VOID(file.read(0, std::as_writable_bytes(std::span(text))));

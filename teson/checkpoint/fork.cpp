@@ -4,7 +4,6 @@
 #include <utility>
 
 #include <fcntl.h>
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/base/file.h"
@@ -21,7 +20,7 @@ Result<void> link_or_copy(Disk& disk, const fs::path& from, const fs::path& to) 
   fs::create_hard_link(from, to, code);
   if (!code) return {};
   fs::copy_file(from, to, code);
-  if (code) return fail_errno(fmt::format("copy '{}'", from.string()), code.value());
+  if (code) return fail_errno("copy", from, code.value());
   TESON_TRY(const Fd file, open_file(to, O_RDONLY));
   return disk.sync(file.get(), to);
 }

@@ -125,7 +125,7 @@ Result<void> remove_tree(Disk& disk, const fs::path& path) {
       entries.push_back(at->path());
     }
     if (code && code != std::errc::no_such_file_or_directory) {
-      return fail_errno(fmt::format("list '{}'", path.string()), code.value());
+      return fail_errno("list", path, code.value());
     }
     for (const auto& entry : entries)
       TESON_TRY_VOID(remove_tree(disk, entry));

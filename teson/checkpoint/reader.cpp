@@ -135,14 +135,12 @@ Result<void> Reader::read(std::string_view name, std::uint64_t offset,
                           std::span<std::byte> into) const {
   const auto* section = files_->manifest.find(name);
   if (section == nullptr) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}' has no section '{}', only {}", path().string(), name,
-                            fmt::join(section_names(), ", ")));
+    return fail(ErrorKind::invalid, "'{}' has no section '{}', only {}", path().string(), name,
+                fmt::join(section_names(), ", "));
   }
   if (offset > section->bytes || into.size() > section->bytes - offset) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}': section '{}' has {} bytes, {}+{} were asked for",
-                            path().string(), name, section->bytes, offset, into.size()));
+    return fail(ErrorKind::invalid, "'{}': section '{}' has {} bytes, {}+{} were asked for",
+                path().string(), name, section->bytes, offset, into.size());
   }
   return read_unblocked(section->blocked, offset, into,
                         [&](std::uint64_t first, std::span<std::byte> part) {
@@ -157,9 +155,9 @@ Result<void> Reader::read(std::string_view name, std::uint64_t offset,
 Result<void> Reader::read_floats(std::string_view section, std::span<float> into) const {
   if (const auto bytes = section_bytes(section); bytes && *bytes != into.size_bytes()) {
     return fail(ErrorKind::invalid,
-                fmt::format("'{}': section '{}' has {} bytes, expected {} ({} numbers): it belongs "
-                            "to another model",
-                            path().string(), section, *bytes, into.size_bytes(), into.size()));
+                "'{}': section '{}' has {} bytes, expected {} ({} numbers): it belongs "
+                "to another model",
+                path().string(), section, *bytes, into.size_bytes(), into.size());
   }
   return read(section, 0, std::as_writable_bytes(into));
 }
@@ -167,9 +165,8 @@ Result<void> Reader::read_floats(std::string_view section, std::span<float> into
 Result<std::vector<float>> Reader::read_floats(std::string_view section) const {
   const std::uint64_t bytes = section_bytes(section).value_or(0);
   if (bytes % sizeof(float) != 0) {
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}': section '{}' has {} bytes, which are no fp32 numbers",
-                            path().string(), section, bytes));
+    return fail(ErrorKind::invalid, "'{}': section '{}' has {} bytes, which are no fp32 numbers",
+                path().string(), section, bytes);
   }
   std::vector<float> values(bytes / sizeof(float));
   TESON_TRY_VOID(read_floats(section, values));

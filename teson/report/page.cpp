@@ -7,6 +7,7 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/base/enum_name.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/json.h"
 #include "teson/console/live_line.h"
 #include "teson/job/config_keys.h"
@@ -44,8 +45,8 @@ struct Run {
 Result<Run> read_run(const fs::path& folder) {
   Run run{folder};
   const job::RunPaths paths{folder};
-  std::error_code code;
-  if (!fs::exists(paths.config(), code))
+
+  if (!file_exists(paths.config()))
     return fail(ErrorKind::invalid, fmt::format("'{}' is not the folder of a run: it has no "
                                                 "config.toml",
                                                 folder.string()));

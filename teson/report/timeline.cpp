@@ -10,6 +10,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/job/size_event.h"
 #include "teson/job/summary.h"
 
@@ -196,8 +197,7 @@ class TimelineReader {
     } else if (kind == checkpoint) {
       time_.saved(step, stall);
       saved_step_ = step;
-    } else if (kind == warning &&
-               event.cause.find("waits for another machine") != std::string::npos) {
+    } else if (kind == warning && contains(event.cause, "waits for another machine")) {
       time_.wait(at, waiting_for_hosts);
     } else if (kind == action && !away_.empty()) {
       if (away_.contains(replica)) ++timeline_.restarts;

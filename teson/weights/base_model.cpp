@@ -11,6 +11,7 @@
 #include <fmt/ranges.h>
 #include <sys/stat.h>
 
+#include "teson/base/append.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
@@ -91,12 +92,12 @@ Result<void> BaseRecord::write(const fs::path& model, const std::stop_token& sto
   std::vector<const char*> names = {"config.json", "preprocessor_config.json",
                                     "processor_config.json", "video_preprocessor_config.json"};
   if (!job::has_corpus(config_)) {
-    names.insert(names.end(), {"generation_config.json", "tokenizer.json", "tokenizer_config.json",
-                               "special_tokens_map.json", "chat_template.jinja", "vocab.json",
-                               "merges.txt", "added_tokens.json", "tokenizer.model"});
+    append(names, {"generation_config.json", "tokenizer.json", "tokenizer_config.json",
+                   "special_tokens_map.json", "chat_template.jinja", "vocab.json", "merges.txt",
+                   "added_tokens.json", "tokenizer.model"});
   }
   for (const char* name : names) {
-    if (!fs::exists(model / name, code)) continue;
+    if (!file_exists(model / name)) continue;
     TESON_TRY(const std::string bytes, read_file(model / name, kept_bytes_max));
     TESON_TRY_VOID(write_file_atomic(folder() / name, bytes));
   }
@@ -117,9 +118,9 @@ Result<void> BaseRecord::write_digest(const ModelSource& source,
 Result<void> BaseRecord::check(const fs::path& model) const {
   const auto refuse = [&](const std::string& problem) {
     return fail(ErrorKind::invalid,
-                fmt::format("the run needs its base model, since checkpoints hold only trained "
-                            "weights, but {}. Put the original back at '{}'; a link will do",
-                            problem, model.string()));
+                "the run needs its base model, since checkpoints hold only trained "
+                "weights, but {}. Put the original back at '{}'; a link will do",
+                problem, model.string());
   };
   if (!is_url(model) && !file_exists(model)) return refuse("it is gone");
   const auto is_same = [&]() -> Result<bool> {

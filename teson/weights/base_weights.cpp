@@ -114,9 +114,9 @@ Result<void> check_finite(const ModelSource& source, const std::stop_token& stop
     }));
     if (!is_bad) continue;
     return fail(ErrorKind::invalid,
-                fmt::format("'{}' has NaN or infinite values in {}; download it again, or start "
-                            "from a model that was saved before they arose",
-                            source.folder().string(), console::printable(tensor.name)));
+                "'{}' has NaN or infinite values in {}; download it again, or start "
+                "from a model that was saved before they arose",
+                source.folder().string(), console::printable(tensor.name));
   }
   return {};
 }

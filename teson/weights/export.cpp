@@ -176,7 +176,7 @@ Result<std::string> export_model(const ModelSource& source, const fs::path& fold
   auto written = write_model(source, partial, options, stop);
   if (written) {
     fs::rename(partial, whole, code);
-    if (code) written = fail_errno(fmt::format("rename '{}'", partial.string()), code.value());
+    if (code) written = fail_errno("rename", partial, code.value());
   }
   if (!written) fs::remove_all(partial, code);
   return written;

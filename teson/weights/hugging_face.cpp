@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/json.h"
 #include "teson/console/terminal_text.h"
 #include "teson/weights/tensor_files.h"
@@ -271,7 +272,7 @@ Result<std::vector<std::string>> parse_index_json(std::string_view text) {
   std::set<std::string> files;
   for (const auto& [tensor, file] : map.items()) {
     const std::string name = file.is_string() ? file.get<std::string>() : "";
-    if (name.find('/') != std::string::npos || !name.ends_with(".safetensors"))
+    if (contains(name, '/') || !name.ends_with(".safetensors"))
       return fail(ErrorKind::invalid,
                   fmt::format("tensor '{}': expected the name of a .safetensors file in the same "
                               "folder, found '{}'",

@@ -26,8 +26,7 @@ Result<void> read_bytes(int fd, std::uint64_t offset, std::span<char> into, cons
 }
 
 Result<std::vector<StoredTensor>> read_header(int fd, const fs::path& path) {
-  struct stat info{};
-  if (::fstat(fd, &info) != 0) return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  TESON_TRY(const auto info, stat_file(fd, path));
   const auto file_bytes = static_cast<std::uint64_t>(info.st_size);
   std::string bytes(std::min<std::uint64_t>(8, file_bytes), '\0');
   TESON_TRY_VOID(read_bytes(fd, 0, bytes, path));

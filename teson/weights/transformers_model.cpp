@@ -47,9 +47,9 @@ Result<void> ask_about_model(const ModelSource& source, const char* action,
   const job::Config* config = source.writer();
   if (config != nullptr && !job::is_python_model(*config)) {
     return fail(ErrorKind::invalid,
-                fmt::format("'{}' holds a C++ module of your own, which only its program can run; "
-                            "read its weights with teson.load in Python",
-                            source.folder().string()));
+                "'{}' holds a C++ module of your own, which only its program can run; "
+                "read its weights with teson.load in Python",
+                source.folder().string());
   }
   nlohmann::json request = request_for(action, config);
   request["options"] = options;

@@ -7,7 +7,6 @@
 #include <string>
 #include <system_error>
 #include <utility>
-#include <vector>
 
 #include <fmt/format.h>
 
@@ -30,7 +29,7 @@ constexpr std::int64_t rejoin_steps = 3;
 Result<std::int64_t> run_up_to(job::Config config, const SessionOptions& options,
                                std::int64_t step) {
   config.train.steps = step;
-  console::tell(fmt::format("check: up to step {}\n", step));
+  console::tell("check: up to step {}\n", step);
   TESON_TRY(const ExitStatus status, run_session(config, options));
   if (status != ExitStatus::done) return fail(ErrorKind::aborted, "asked to stop");
   TESON_TRY(const auto summary, job::read_summary(job::RunPaths{config.run.dir}.summary()));
@@ -66,7 +65,7 @@ Result<std::string> compare_with_python(const job::Config& plain) {
   words.push_back(plain.run.dir);
   std::string verdict = output_of(words).value_or("");
   if (verdict.empty()) verdict = "was not compared, since the script fails or ends early there";
-  console::tell(fmt::format("check: plain python {}\n", verdict));
+  console::tell("check: plain python {}\n", verdict);
   return verdict;
 }
 
@@ -103,10 +102,10 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
             first_difference({plain.run.dir}, {config.run.dir}, /*is_halfway=*/true));
   if (!difference.empty()) {
     return fail(ErrorKind::invalid,
-                fmt::format("check failed: before any restart, {} as on one worker. The script "
-                            "depends on the time, the process, or the order of its microbatches; "
-                            "use job.once() or `teson torchrun`. Both runs are in '{}'",
-                            difference, folder.string()));
+                "check failed: before any restart, {} as on one worker. The script "
+                "depends on the time, the process, or the order of its microbatches; "
+                "use job.once() or `teson torchrun`. Both runs are in '{}'",
+                difference, folder.string());
   }
   options.faults = faults;
   const bool rejoins = config.cluster.replicas > 1 && half + rejoin_steps <= steps;
@@ -121,10 +120,10 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   TESON_TRY(difference, first_difference({plain.run.dir}, {config.run.dir}, /*is_halfway=*/false));
   if (difference.empty() && verdict.starts_with("DIFFERS")) {
     return fail(ErrorKind::invalid,
-                fmt::format("check failed: the restart has changed no bit, but plain python {}. "
-                            "Probably a microbatch uses .grad or spectral norm, which sees only "
-                            "its own pass here. Move that between steps, or use `teson torchrun`",
-                            verdict));
+                "check failed: the restart has changed no bit, but plain python {}. "
+                "Probably a microbatch uses .grad or spectral norm, which sees only "
+                "its own pass here. Move that between steps, or use `teson torchrun`",
+                verdict);
   }
   if (difference.empty()) {
     fmt::print("check passed: the restart after step {} has changed no bit{}\nplain python {}\n",
@@ -135,10 +134,10 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
     return {};
   }
   return fail(ErrorKind::invalid,
-              fmt::format("check failed: with a restart after step {}, {}. The script has state "
-                          "that is neither in its Trainer nor passed to job.keep(), or depends on "
-                          "the time or the process. Both runs are in '{}'",
-                          half, difference, folder.string()));
+              "check failed: with a restart after step {}, {}. The script has state "
+              "that is neither in its Trainer nor passed to job.keep(), or depends on "
+              "the time or the process. Both runs are in '{}'",
+              half, difference, folder.string());
 }
 
 }  // namespace
@@ -149,8 +148,7 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
   if (folder.ends_with('/')) folder.pop_back();
   folder += ".check-XXXXXX";
   std::filesystem::create_directories(std::filesystem::path(folder).parent_path(), code);
-  if (::mkdtemp(folder.data()) == nullptr)
-    return fail_errno(fmt::format("make '{}'", folder), errno);
+  if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make", folder, errno);
   ::setenv("TESON_NO_TRACKERS", "1", 1);
   ::setenv("TESON_CHECK", fmt::to_string(config.cluster.replicas * config.cluster.shards).c_str(),
            1);

@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/ceil_div.h"
 #include "teson/job/model_kind.h"
 #include "teson/plan/flops.h"
 #include "teson/plan/gpu_memory.h"
@@ -35,7 +36,7 @@ WorkerChoice choice_of(const job::Config& config, int workers, int shards, int t
   return {.replicas = workers / shards,
           .shards = shards,
           .threads = std::clamp(threads, 1, threads_max),
-          .lanes = (config.batch.lanes + workers - 1) / workers * workers};
+          .lanes = ceil_div(config.batch.lanes, workers) * workers};
 }
 
 // The best first.

@@ -9,7 +9,6 @@
 #include <system_error>
 #include <utility>
 
-#include <fmt/format.h>
 #include <pthread.h>
 #include <unistd.h>
 
@@ -33,14 +32,14 @@ Result<void> link_start(const job::Config& config, const Rewind& rewind, const f
     return !rewind.step || std::cmp_equal(entry.id.step, *rewind.step);
   });
   if (found == entries.end()) {
-    return fail(ErrorKind::invalid, fmt::format("--rewind: '{}' has no such checkpoint",
-                                                job::checkpoint_dir(config).string()));
+    return fail(ErrorKind::invalid, "--rewind: '{}' has no such checkpoint",
+                job::checkpoint_dir(config).string());
   }
   std::error_code code;
   fs::create_directory_symlink(is_url(found->path) ? found->path : fs::absolute(found->path),
                                folder / "start", code);
   if (!code) return {};
-  return fail(ErrorKind::failed, fmt::format("'{}': {}", folder.string(), code.message()));
+  return fail(ErrorKind::failed, "'{}': {}", folder.string(), code.message());
 }
 
 Result<void> fill_debug_folder(const job::Config& config, const SessionOptions& options,
@@ -63,8 +62,8 @@ Result<void> exec_python(const fs::path& folder) {
   pthread_sigmask(SIG_SETMASK, &none, nullptr);
   const char* const program = python.program.c_str();
   ::execl(program, program, "-m", "teson.debug", folder.c_str(), nullptr);
-  return fail(ErrorKind::invalid, fmt::format("model.python: cannot run '{}': {}", program,
-                                              std::generic_category().message(errno)));
+  return fail(ErrorKind::invalid, "model.python: cannot run '{}': {}", program,
+              std::generic_category().message(errno));
 }
 
 }  // namespace
@@ -73,8 +72,8 @@ Result<fs::path> make_temporary_folder(const std::string& prefix) {
   std::error_code code;
   std::string folder = (fs::temp_directory_path(code) / (prefix + "-XXXXXX")).string();
   if (::mkdtemp(folder.data()) != nullptr) return fs::absolute(folder);
-  return fail(ErrorKind::failed, fmt::format("cannot create '{}': {}; set TMPDIR", folder,
-                                             std::generic_category().message(errno)));
+  return fail(ErrorKind::failed, "cannot create '{}': {}; set TMPDIR", folder,
+              std::generic_category().message(errno));
 }
 
 Result<fs::path> prepare_debugging(const job::Config& config, const SessionOptions& options) {

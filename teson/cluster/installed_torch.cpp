@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/append.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/world.h"
@@ -84,14 +85,12 @@ Result<std::string> torch_library_path() {
     if (origin.is_absolute()) torch = origin.parent_path();
   }
   if (const std::string found = torch_release(torch); found != wanted) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("this build of Tesón needs torch {} (for CPU, CUDA or ROCm), but found {}. Run "
-                    "`{}`, or build Tesón from source against your torch (docs/install.md)",
-                    wanted,
-                    found.empty() ? "none" : fmt::format("{} in '{}'", found, torch.string()),
-                    is_archive ? (root / "get-torch").string()
-                               : fmt::format("{} -m pip install torch=={}", python, wanted)));
+    return fail(ErrorKind::invalid,
+                "this build of Tesón needs torch {} (for CPU, CUDA or ROCm), but found {}. Run "
+                "`{}`, or build Tesón from source against your torch (docs/install.md)",
+                wanted, found.empty() ? "none" : fmt::format("{} in '{}'", found, torch.string()),
+                is_archive ? (root / "get-torch").string()
+                           : fmt::format("{} -m pip install torch=={}", python, wanted));
   }
   return library_path_of(torch, torch == in_rpath);
 }
@@ -101,7 +100,7 @@ Result<std::vector<std::string>> worker_command(const std::vector<std::string>& 
   std::vector<std::string> words;
   if (!path.empty()) words = {"/usr/bin/env", "LD_LIBRARY_PATH=" + path};
   words.push_back((program_folder() / "teson-worker").string());
-  words.insert(words.end(), arguments.begin(), arguments.end());
+  append(words, arguments);
   return words;
 }
 

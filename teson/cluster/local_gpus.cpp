@@ -10,6 +10,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
@@ -76,7 +77,7 @@ std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers
   }
   if (sizes.empty()) return std::nullopt;
   const int gpus = std::min(workers, static_cast<int>(sizes.size()));
-  const int sharing = (workers + gpus - 1) / gpus;
+  const int sharing = ceil_div(workers, gpus);
   return *std::min_element(sizes.begin(), sizes.begin() + gpus) / sharing;
 }
 

@@ -15,6 +15,8 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "teson/base/argv.h"
+#include "teson/base/contains.h"
 #include "teson/base/fd.h"
 #include "teson/base/file.h"
 #include "teson/base/pidfd.h"
@@ -65,8 +67,7 @@ std::string shell_command(const std::vector<std::string>& words) {
   std::string text;
   for (const std::string& word : words) {
     const bool is_plain = !word.empty() && std::ranges::all_of(word, [](unsigned char c) {
-      return std::isalnum(c) != 0 ||
-             std::string_view("-_=:@/.,").find(static_cast<char>(c)) != std::string_view::npos;
+      return std::isalnum(c) != 0 || contains("-_=:@/.,", static_cast<char>(c));
     });
     text += (text.empty() ? "" : " ") + (is_plain ? word : shell_word(word));
   }
@@ -74,10 +75,7 @@ std::string shell_command(const std::vector<std::string>& words) {
 }
 
 Result<pid_t> start_child(const std::vector<std::string>& words, const ChildFiles& files) {
-  std::vector<char*> argv;
-  for (const auto& word : words)
-    argv.push_back(const_cast<char*>(word.c_str()));
-  argv.push_back(nullptr);
+  const std::vector<char*> argv = argv_of(words);
   posix_spawn_file_actions_t actions;
   posix_spawn_file_actions_init(&actions);
   const int own[] = {files.input, files.output, files.errors};
@@ -99,7 +97,7 @@ Result<pid_t> start_child(const std::vector<std::string>& words, const ChildFile
   const int code = posix_spawnp(&pid, argv.front(), &actions, &attributes, argv.data(), environ);
   posix_spawnattr_destroy(&attributes);
   posix_spawn_file_actions_destroy(&actions);
-  if (code != 0) return fail_errno(fmt::format("start '{}'", words.front()), code);
+  if (code != 0) return fail_errno("start", words.front(), code);
   return pid;
 }
 
@@ -142,7 +140,7 @@ std::optional<std::string> read_to_end(const Fd& fd, Instant deadline) {
     if (got == 0 || (got < 0 && errno != EINTR)) break;
     if (got > 0) text.append(piece, static_cast<std::size_t>(got));
   }
-  while (!text.empty() && text.back() == '\n')
+  while (text.ends_with('\n'))
     text.pop_back();
   return text;
 }

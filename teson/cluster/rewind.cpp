@@ -10,6 +10,7 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/checkpoint/bucket.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/checkpoint/fork.h"
@@ -61,8 +62,8 @@ Result<void> check_amendments(const job::Config& saved, const job::Config& confi
   for (const auto& difference : job::config_difference(saved, config)) {
     if (job::find_key(difference.key)->amendable) continue;
     return fail(ErrorKind::invalid,
-                fmt::format("{} cannot change from {} to {}; start a new run with train.init_from",
-                            difference.key, difference.left, difference.right));
+                "{} cannot change from {} to {}; start a new run with train.init_from",
+                difference.key, difference.left, difference.right);
   }
   if (method_groups(saved) != method_groups(config)) {
     return fail(ErrorKind::invalid,
@@ -74,19 +75,17 @@ Result<void> check_amendments(const job::Config& saved, const job::Config& confi
     steps = std::ceil(static_cast<double>(saved.train.steps) * *config.train.epochs /
                       *saved.train.epochs);
   if (steps <= static_cast<double>(step)) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("nothing is left to train after step {} of {:.0f}; give more with --steps",
-                    step, steps));
+    return fail(ErrorKind::invalid,
+                "nothing is left to train after step {} of {:.0f}; give more with --steps", step,
+                steps);
   }
   TESON_TRY(const auto before, job::SkippedBatches::parse(saved.data.skip_batches));
   TESON_TRY(const auto after, job::SkippedBatches::parse(config.data.skip_batches));
   if (before.agrees_until(step, after)) return {};
-  return fail(
-      ErrorKind::invalid,
-      fmt::format("data.skip_batches differs within the first {} batches, which step {} has "
-                  "passed; keep those as {}, or rewind further",
-                  before.batch_of(step), step, job::toml_value(saved.data.skip_batches)));
+  return fail(ErrorKind::invalid,
+              "data.skip_batches differs within the first {} batches, which step {} has "
+              "passed; keep those as {}, or rewind further",
+              before.batch_of(step), step, job::toml_value(saved.data.skip_batches));
 }
 
 template <typename Record>
@@ -156,10 +155,9 @@ class Rewinder {
   // Of several checkpoints of one step it takes the oldest, whose settings led to that step.
   Result<checkpoint::Entry> find(const Rewind& rewind, std::vector<checkpoint::Entry> entries) {
     if (entries.empty())
-      return fail(
-          ErrorKind::invalid,
-          fmt::format("'{}' holds no checkpoint; if the run has them elsewhere, set checkpoint.dir",
-                      root_.string()));
+      return fail(ErrorKind::invalid,
+                  "'{}' holds no checkpoint; if the run has them elsewhere, set checkpoint.dir",
+                  root_.string());
     const auto wanted =
         rewind.step ? static_cast<std::uint64_t>(*rewind.step) : entries.front().id.step;
     // An archive holds ancestors of the present state up to the earliest step rewound to since.
@@ -180,21 +178,21 @@ class Rewinder {
       steps.insert(entry.id.step);
     }
     return fail(ErrorKind::invalid,
-                fmt::format("there is no checkpoint of step {}; choose one of {} (checkpoint.keep "
-                            "says how many stay)",
-                            wanted, fmt::join(steps, ", ")));
+                "there is no checkpoint of step {}; choose one of {} (checkpoint.keep "
+                "says how many stay)",
+                wanted, fmt::join(steps, ", "));
   }
 
   Result<void> archive_records() {
     std::error_code code;
-    if (fs::exists(paths_.dir / archive_ / paths_.config().filename(), code)) return {};
+    if (file_exists(paths_.dir / archive_ / paths_.config().filename())) return {};
     const fs::path partial = paths_.dir / ("." + archive_);
     TESON_TRY_VOID(make_folders(partial));
     for (const fs::path& path :
          {paths_.config(), paths_.metrics(), paths_.ledger(), paths_.events(), paths_.summary()}) {
-      if (!fs::exists(path, code)) continue;
+      if (!file_exists(path)) continue;
       fs::copy_file(path, partial / path.filename(), fs::copy_options::overwrite_existing, code);
-      if (code) return fail_errno(fmt::format("copy '{}'", path.string()), code.value());
+      if (code) return fail_errno("copy", path, code.value());
     }
     return disk_.rename(partial, paths_.dir / archive_);
   }
@@ -209,9 +207,9 @@ class Rewinder {
                                               : fmt::format("{}", fmt::join(changes, "; "))};
     TESON_TRY(auto events, job::RecordWriter::open(paths_.events()));
     TESON_TRY_VOID(events.write(event));
-    console::tell(fmt::format(
+    console::tell(
         "rewind: to step {}; {}\n        checkpoints from that step on are kept in '{}'\n", step,
-        event.cause, (root_ / archive_).string()));
+        event.cause, (root_ / archive_).string());
     return events.sync();
   }
 
@@ -239,17 +237,16 @@ job::Config with_amendments_of(const job::Config& other, job::Config config) {
 Result<void> refuse_unfinished_rewind(const job::Config& config) {
   const auto step = read_file(job::run_dir(config) / rewind_marker, 32);
   if (!step) return {};
-  return fail(
-      ErrorKind::invalid,
-      fmt::format("a rewind of this run was interrupted; finish it with --rewind {}", *step));
+  return fail(ErrorKind::invalid,
+              "a rewind of this run was interrupted; finish it with --rewind {}", *step);
 }
 
 Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
                         const job::RunFolderOptions& options, const std::stop_token& stop) {
   const job::RunPaths paths{job::run_dir(config)};
   if (!job::has_begun(paths)) {
-    return fail(ErrorKind::invalid, fmt::format("'{}' holds no run; name its folder with --run-dir",
-                                                paths.dir.string()));
+    return fail(ErrorKind::invalid, "'{}' holds no run; name its folder with --run-dir",
+                paths.dir.string());
   }
   TESON_TRY(const auto before, job::load_config(paths.config()));
   const auto is_done = [&] {

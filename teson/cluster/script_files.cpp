@@ -1,7 +1,5 @@
 #include "teson/cluster/script_files.h"
 
-#include <fmt/format.h>
-
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 
@@ -38,10 +36,10 @@ Result<ScriptFiles> script_files(const job::Config& config) {
       return {};
     }
     return fail(ErrorKind::failed,
-                fmt::format("the script is not sent, so workers run their own copy of it, which "
-                            "must be current. The Python files in '{}' must be readable, and at "
-                            "most {} with {} kB in all",
-                            folder.string(), script_files_max, script_bytes_max / 1000));
+                "the script is not sent, so workers run their own copy of it, which "
+                "must be current. The Python files in '{}' must be readable, and at "
+                "most {} with {} kB in all",
+                folder.string(), script_files_max, script_bytes_max / 1000);
   };
   TESON_TRY_VOID(add(named, named.filename()));
   const auto options = fs::directory_options::skip_permission_denied;

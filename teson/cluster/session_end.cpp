@@ -96,15 +96,14 @@ void tell_finished(const job::Config& config, const job::RunPaths& paths,
   if (job::is_script(config) && summary.status == "completed") {
     console::tell("this run's script has ended. To run it again from its start: --start-anew\n");
     if (const std::int64_t step = newest_checkpoint_step(config); step > 0)
-      console::tell(
-          fmt::format("To repeat only its end, and write its files: --rewind {}\n", step));
+      console::tell("To repeat only its end, and write its files: --rewind {}\n", step);
   } else {
     console::tell(
-        fmt::format("this run has done its {} steps. To train on, give more: --steps {}. To begin "
-                    "from nothing: --start-anew\n",
-                    summary.steps, 2 * summary.steps));
+        "this run has done its {} steps. To train on, give more: --steps {}. To begin "
+        "from nothing: --start-anew\n",
+        summary.steps, 2 * summary.steps);
   }
-  if (!unfired.empty()) console::tell(fmt::format("teson: {}\n", job::unfired_text(unfired)));
+  if (!unfired.empty()) console::tell("teson: {}\n", job::unfired_text(unfired));
   fmt::print("{}", job::format_summary(summary));
   std::fflush(stdout);
   show_sample(config, paths);

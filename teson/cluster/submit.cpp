@@ -1,14 +1,14 @@
 #include "teson/cluster/submit.h"
 
-#include <algorithm>
 #include <chrono>
 #include <filesystem>
 #include <string>
-#include <system_error>
 #include <vector>
 
 #include <fmt/format.h>
 
+#include "teson/base/append.h"
+#include "teson/base/contains.h"
 #include "teson/base/enum_name.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
@@ -32,20 +32,18 @@ using namespace std::chrono_literals;
 std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config) {
   std::vector<std::string> words;
   if (const int gpus = options.hosts.gpus_per_node; gpus > 0)
-    words.insert(words.end(), {"--gpus-per-node", std::to_string(gpus)});
+    append(words, {"--gpus-per-node", std::to_string(gpus)});
   if (const int nodes = options.hosts.count_min; nodes > 0)
-    words.insert(words.end(), {"--min-nodes", std::to_string(nodes)});
+    append(words, {"--min-nodes", std::to_string(nodes)});
   if (options.keeps_replicas)
-    words.insert(words.end(),
-                 {"--set", fmt::format("cluster.replicas={}", config.cluster.replicas)});
-  if (!options.hosts.interface.empty())
-    words.insert(words.end(), {"--interface", options.hosts.interface});
+    append(words, {"--set", fmt::format("cluster.replicas={}", config.cluster.replicas)});
+  if (!options.hosts.interface.empty()) append(words, {"--interface", options.hosts.interface});
   if (options.hosts.container) words.push_back("--container=" + options.hosts.container.text);
   for (const std::string& fault : options.faults)
-    words.insert(words.end(), {"--inject", fault});
+    append(words, {"--inject", fault});
   if (options.hosts.encrypt) words.emplace_back("--encrypt");
-  words.insert(words.end(), {"--health", std::string(enum_name(options.hosts.health))});
-  if (options.time) words.insert(words.end(), {"--time", fmt::format("{}ms", *options.time / 1ms)});
+  append(words, {"--health", std::string(enum_name(options.hosts.health))});
+  if (options.time) append(words, {"--time", fmt::format("{}ms", *options.time / 1ms)});
   const auto& [on_event, prometheus] = options.monitor;
   if (!on_event.empty()) words.push_back("--on-event=" + on_event);
   if (!prometheus.empty()) words.push_back("--prometheus=" + prometheus);
@@ -78,9 +76,9 @@ Result<void> prepare_ahead(const job::Config& config, const Pretrained& pretrain
                            const std::stop_token& stop) {
   if (const auto unseen = unseen_data(config)) {
     console::tell(
-        fmt::format("teson: this host does not see {}. The job prepares the corpus itself, and "
-                    "fails if its nodes do not see that either\n",
-                    *unseen));
+        "teson: this host does not see {}. The job prepares the corpus itself, and "
+        "fails if its nodes do not see that either\n",
+        *unseen);
     return {};
   }
   TESON_TRY(const auto ready, prepare_corpus(config, pretrained, false, stop));
@@ -103,7 +101,7 @@ PodsWanted with_workload(const job::Config& given, const SessionOptions& options
   for (const auto& [path, text] : pods.code)
     digest = hash64(path + text, digest);
   for (const auto& [name, value] : named_variables(options.hosts.variables)) {
-    const bool may_be_secret = std::ranges::count(options.hosts.variables, name) > 0;
+    const bool may_be_secret = contains(options.hosts.variables, name);
     if (!may_be_secret) digest = hash64(name + value, digest);
     pods.variables[name] = value;
     if (!may_be_secret || !options.dry_run) continue;
@@ -139,7 +137,7 @@ Result<KubernetesObjects> checked_objects(const job::Config& given, const Sessio
   pods.words = words_for_job(options, config);
   if (options.rewind) {
     const auto step = options.rewind->step;
-    pods.words.insert(pods.words.end(), {"--rewind", step ? std::to_string(*step) : "latest"});
+    append(pods.words, {"--rewind", step ? std::to_string(*step) : "latest"});
   }
   return kubernetes_objects(config, pods);
 }
@@ -176,9 +174,9 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
   TESON_TRY(auto job, SlurmJob::find(paths));
   if (job && options.start_anew) {
     return fail(ErrorKind::invalid,
-                fmt::format("--start-anew: SLURM job {} of this run goes on; end "
-                            "it first ({})",
-                            job->id(), job->cancel_command()));
+                "--start-anew: SLURM job {} of this run goes on; end "
+                "it first ({})",
+                job->id(), job->cancel_command());
   }
   TESON_TRY(const auto resolved,
             resolve_job(given, {job ? Purpose::attach : Purpose::submit, options, stop}));
@@ -199,14 +197,13 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
     TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(resolved->hosts, config, options)));
   }
   console::tell(
-      fmt::format("run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
-                  "again, {} ends it\n",
-                  paths.dir.string(), job->id(), job->cancel_command()));
+      "run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
+      "again, {} ends it\n",
+      paths.dir.string(), job->id(), job->cancel_command());
   if (const auto followed = job->follow(stop); !followed) return ExitStatus::interrupted;
   if (!file_exists(paths.summary())) {
-    return fail(
-        ErrorKind::failed,
-        fmt::format("SLURM job {} ended before it trained; its output is above", job->id()));
+    return fail(ErrorKind::failed, "SLURM job {} ended before it trained; its output is above",
+                job->id());
   }
   TESON_TRY(const auto summary, job::read_summary(paths.summary()));
   const bool in_time = (options.time || is_at_step_limit(given, summary.steps)) &&
@@ -237,9 +234,9 @@ Result<ExitStatus> train_by_kubernetes(const job::Config& given, const SessionOp
     TESON_TRY_VOID(submit_kubernetes_job(name, objects));
   }
   console::tell(
-      fmt::format("run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "
-                  "again, kubectl delete job {} ends it\n",
-                  name, name));
+      "run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "
+      "again, kubectl delete job {} ends it\n",
+      name, name);
   TESON_TRY_VOID(follow_kubernetes_job(name, stop));
   return ExitStatus::done;
 }

@@ -9,6 +9,7 @@
 #include <glob.h>
 #include <unistd.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/base/url.h"
 #include "teson/job/corpus_parts.h"
 
@@ -18,11 +19,10 @@ namespace {
 // A source may be a pattern, or the prefix of Megatron's two files.
 bool is_source_visible(const std::string& name) {
   std::error_code code;
-  if (name.starts_with("builtin:") || is_url(name) || std::filesystem::exists(name + ".bin", code))
-    return true;
+  if (name.starts_with("builtin:") || is_url(name) || file_exists(name + ".bin")) return true;
   if (std::filesystem::is_directory(name, code))
     return !std::filesystem::is_empty(name, code) && !code;
-  if (std::filesystem::exists(name, code)) return true;
+  if (file_exists(name)) return true;
   glob_t found{};
   const bool matches = ::glob(name.c_str(), GLOB_NOSORT, nullptr, &found) == 0;
   ::globfree(&found);
@@ -31,9 +31,9 @@ bool is_source_visible(const std::string& name) {
 
 bool exists_or_can_be_made(std::filesystem::path folder) {
   std::error_code code;
-  if (std::filesystem::exists(folder, code)) return true;
+  if (file_exists(folder)) return true;
   folder = std::filesystem::absolute(folder, code);
-  while (!std::filesystem::exists(folder, code) && folder.has_relative_path())
+  while (!file_exists(folder) && folder.has_relative_path())
     folder = folder.parent_path();
   return ::access(folder.c_str(), W_OK) == 0;
 }

@@ -76,13 +76,13 @@ void Audits::on_states_differ(const job::StateReport& report) {
              "or a parameter (also through .data), or for a nondeterministic update",
              report.step)});
   }
-  run_.journal.warning(fmt::format(
+  run_.journal.warning(
       "{} in weights or optimizer state (found in step {}): the memory of a machine may be faulty. "
       "All go back to a state from before",
       report.replicas.empty()
           ? "the replicas differ from each other"
           : fmt::format("replica {} differs from the others", fmt::join(report.replicas, ", ")),
-      report.step));
+      report.step);
   dismiss_all({report.replicas.begin(), report.replicas.end()},
               "its state differs from the others'", /*is_planned=*/false);
 }
@@ -149,8 +149,8 @@ void Audits::on_audit(const job::AuditReport& report) {
   begin_rollback(report.clean_step);
   run_.journal.audited(report, verdict.text);
   run_.journal.warning(
-      fmt::format("silent data corruption: {}. {}; rolling back to a checkpoint no later than that",
-                  finding_, clean_step_text(run_.paths, report.clean_step)));
+      "silent data corruption: {}. {}; rolling back to a checkpoint no later than that", finding_,
+      clean_step_text(run_.paths, report.clean_step));
   if (!may_roll_back(verdict)) return fail_for_too_many();
   blame_hosts(verdict);
   const bool is_sure = verdict.kind == AuditVerdict::Kind::faulty;
@@ -257,8 +257,8 @@ void Audits::warn_of_unaudited_end() {
         "a last step that is known in advance. Give each job.steps() an iterable that has a "
         "length, and do not leave it early";
   }
-  run_.journal.warning(fmt::format("steps {} to {} were not audited, which takes {}",
-                                   *audited_step_ + 1, end.step, need));
+  run_.journal.warning("steps {} to {} were not audited, which takes {}", *audited_step_ + 1,
+                       end.step, need);
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {
@@ -283,7 +283,7 @@ Result<void> Audits::finish_rollback() {
   clean_step_.reset();
   const auto marker = run_.paths.dir / rollback_marker;
   std::filesystem::remove(marker, code);
-  if (code) return fail_errno(fmt::format("remove '{}'", marker.string()), code.value());
+  if (code) return fail_errno("remove", marker, code.value());
   return sync_folder(run_.paths.dir);
 }
 

@@ -29,10 +29,8 @@ std::map<std::string, BadHosts::Entry> parse_bad_hosts(std::string_view text) {
   while (!text.empty()) {
     std::string_view line = take_line(text);
     std::array<std::string_view, 3> fields;
-    for (std::string_view& field : fields) {
-      field = line.substr(0, line.find('\t'));
-      line.remove_prefix(std::min(field.size() + 1, line.size()));
-    }
+    for (std::string_view& field : fields)
+      field = take_until(line, '\t');
     const auto seconds = parse_number<std::int64_t>(fields[1]);
     const auto step = parse_number<std::int64_t>(fields[2]);
     if (!fields[0].empty() && seconds && step)

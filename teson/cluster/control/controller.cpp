@@ -353,8 +353,8 @@ void Controller::restart_due() {
   const auto remade = folder_.restore_sockets();
   if (!remade) return parts_.stops.give_up("starting a process again: " + remade.error().message);
   if (*remade) {
-    run_.journal.warning(fmt::format("the folder of sockets, '{}', was removed; it is made again",
-                                     folder_.socket_folder().string()));
+    run_.journal.warning("the folder of sockets, '{}', was removed; it is made again",
+                         folder_.socket_folder().string());
     serve_admin();
     lighthouse_.schedule_restart();
   }

@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/cluster/control/node_shortage.h"
 #include "teson/reliability/infiniband_ports.h"
 
@@ -49,10 +47,10 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
   std::erase_if(symptom, [](char letter) { return letter >= '0' && letter <= '9'; });
   auto& alike = hosts_by_symptom_[symptom];
   if (!alike.insert(host).second || std::ssize(alike) != std::max(run_.hosts.count, 2)) return;
-  run_.journal.warning(fmt::format(
+  run_.journal.warning(
       "{} hosts fail alike, so suspect the installation or the job rather than the hosts. Run "
       "`teson doctor` on one of them; `--health observe` uses them regardless",
-      alike.size()));
+      alike.size());
 }
 
 void Cordon::on_recovered(const std::string& host) {
@@ -81,8 +79,8 @@ void Cordon::hand_in() {
   for (const auto& [host, why] : std::exchange(to_hand_in_, {})) {
     if (!bad_hosts_.entries().contains(host)) continue;
     if (std::ssize(handed_in_.entries()) >= limit && !handed_in_.entries().contains(host)) {
-      run_.journal.warning(fmt::format(
-          "host '{}' is not reported as faulty, since {} others were within a day", host, limit));
+      run_.journal.warning("host '{}' is not reported as faulty, since {} others were within a day",
+                           host, limit);
       continue;
     }
     (void)handed_in_.add(host, run_.furthest_step(), why);  // this session counts it in any case
@@ -94,8 +92,7 @@ void Cordon::hand_in() {
 void Cordon::recall() {
   if (run_.hosts.health == HealthMode::ignore) return;
   for (const auto& [host, entry] : bad_hosts_.entries()) {
-    run_.journal.warning(
-        fmt::format("machine '{}' is used after all others: {}", host, entry.reason));
+    run_.journal.warning("machine '{}' is used after all others: {}", host, entry.reason);
     add(host, Reason::unhealthy);
   }
 }

@@ -3,11 +3,11 @@
 #include <algorithm>
 #include <chrono>
 #include <csignal>
-#include <system_error>
 #include <utility>
 
 #include <fmt/format.h>
 
+#include "teson/base/file_exists.h"
 #include "teson/base/host_name.h"
 #include "teson/base/url.h"
 #include "teson/cluster/programs.h"
@@ -22,8 +22,7 @@ constexpr Duration evaluation_max = std::chrono::hours(1);
 
 // Asking a bucket could keep the controller waiting.
 bool is_here(const std::filesystem::path& checkpoint) {
-  std::error_code code;
-  return is_url(checkpoint) || std::filesystem::exists(checkpoint, code);
+  return is_url(checkpoint) || file_exists(checkpoint);
 }
 
 }  // namespace
@@ -125,10 +124,10 @@ void Evaluation::take(Result<double> loss) {
   const bool again =
       kind == ErrorKind::disconnected && !is_superseded && ++measured_.tries < tries_max;
   if (again) waiting_.push_front(measured_);
-  run_.journal.warning(fmt::format(
+  run_.journal.warning(
       "{} step {}: {}",
       again ? "measuring the validation loss again of" : "there is no validation loss of",
-      measured_.step, loss.error().message));
+      measured_.step, loss.error().message);
 }
 
 }  // namespace teson::cluster

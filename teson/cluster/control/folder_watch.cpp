@@ -26,8 +26,8 @@ bool FolderWatch::tick() {
     journal_.warning(text);
     journal_.alert({"storage_stalled", text});
   } else if (reported_stall_ && stall < folder_stall_min) {
-    journal_.warning(fmt::format("the run folder answers again, after {:.0f} s",
-                                 to_seconds(now() - *reported_stall_)));
+    journal_.warning("the run folder answers again, after {:.0f} s",
+                     to_seconds(now() - *reported_stall_));
     reported_stall_.reset();
   }
   return stall >= folder_stall_min;

@@ -149,12 +149,11 @@ Result<Restart> GroupRestarts::next(const GroupEnd& end, std::int64_t committed_
   if (decision.action == reliability::Action::stop) {
     if (situation.may_restart || situation.fails_alike)
       return fail(ErrorKind::failed, found.problem);
-    return fail(
-        ErrorKind::failed,
-        fmt::format("the restarts of workers are used up: {} in {} s (cluster.restarts_max); "
-                    "the failure after them: {}",
-                    config_.cluster.restarts_max, config_.cluster.restart_window_s,
-                    end.exit.describe("workers")));
+    return fail(ErrorKind::failed,
+                "the restarts of workers are used up: {} in {} s (cluster.restarts_max); "
+                "the failure after them: {}",
+                config_.cluster.restarts_max, config_.cluster.restart_window_s,
+                end.exit.describe("workers"));
   }
   // Another host deserves tries of its own.
   if (situation.machine_is_sick && end.has_spare && end.blame == Blame::host)
@@ -168,8 +167,8 @@ Result<Restart> GroupRestarts::next(const GroupEnd& end, std::int64_t committed_
 reliability::Decision GroupRestarts::next_on_sick_host(const std::string& host, bool is_order,
                                                        reliability::Others others, bool has_spare) {
   const Instant hour_ago = now() - std::chrono::hours(1);
-  const auto lately = std::count_if(given_up_.begin(), given_up_.end(),
-                                    [&](const auto& one) { return one.second > hour_ago; });
+  const auto lately =
+      std::ranges::count_if(given_up_, [&](const auto& one) { return one.second > hour_ago; });
   const auto decision = reliability::decide(
       {.has_ended = false,
        .machine_is_sick = true,

@@ -191,7 +191,7 @@ void LighthouseLink::on_event(const quorum::Event& event) {
         journal.died(event.id.replica, std::string(to_string(event.cause)), at);
       }
       if (event.cause == quorum::Cause::silent || event.cause == quorum::Cause::no_status)
-        journal.warning(fmt::format("replica {}: {}", event.id.replica, event.text));
+        journal.warning("replica {}: {}", event.id.replica, event.text);
       groups_.tell(*group, ReplicaLifecycle::Expelled{event.cause, event.text});
       return;
     case quorum::EventKind::left:

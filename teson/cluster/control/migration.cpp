@@ -3,8 +3,6 @@
 #include <chrono>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/cluster/recovery_policy.h"
 
 namespace teson::cluster {
@@ -61,8 +59,8 @@ void Migration::leave_if_unhealthy(Group& group, Instant now) {
 
 void Migration::on_move_failed(const Group& group, const Error& error) {
   stays_[group.instance].until = now() + move_again;
-  run_.journal.warning(fmt::format("replica {} cannot be started elsewhere, and stays for now: {}",
-                                   group.replica, error.message));
+  run_.journal.warning("replica {} cannot be started elsewhere, and stays for now: {}",
+                       group.replica, error.message);
 }
 
 void Migration::on_checkpoint(bool is_written) {

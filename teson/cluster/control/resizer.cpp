@@ -6,9 +6,9 @@
 #include <system_error>
 #include <utility>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/cluster/recovery_policy.h"
@@ -44,7 +44,7 @@ Result<void> Resizer::save_size(int replicas) const {
     }
     std::error_code code;
     std::filesystem::remove(file, code);
-    if (code) return fail_errno(fmt::format("remove '{}'", file.string()), code.value());
+    if (code) return fail_errno("remove", file, code.value());
     return {};
   };
   constexpr Duration patience = std::chrono::seconds(2);
@@ -61,8 +61,8 @@ void Resizer::restore_size(const SizeCheck& check) {
       scaling_ = std::move(scaled);
       run_.journal.resized(*saved);
     } else {
-      run_.journal.warning(fmt::format("the size that teson scale had set, {}, is not restored: {}",
-                                       *saved, valid.error().message));
+      run_.journal.warning("the size that teson scale had set, {}, is not restored: {}", *saved,
+                           valid.error().message);
     }
   }
   if (scaling_.replicas() == configured) (void)save_size(configured);
@@ -121,13 +121,13 @@ Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
                 "a job of `teson torchrun` cannot be scaled; stop it, and resume with other "
                 "--nnodes or --replicas");
   // Only its steps tell how many lanes a script has.
-  const auto waves = (run_.lanes + groups_.shards() - 1) / groups_.shards();
+  const auto waves = ceil_div(run_.lanes, groups_.shards());
   if (request.what == scale && job::is_script(run_.config) && waves > 0 &&
       request.replicas > waves) {
     return fail(ErrorKind::invalid,
-                fmt::format("expected at most {} replicas, found {}: each needs one of a step's "
-                            "microbatches. A run with a higher --lanes has more",
-                            waves, request.replicas));
+                "expected at most {} replicas, found {}: each needs one of a step's "
+                "microbatches. A run with a higher --lanes has more",
+                waves, request.replicas);
   }
   Scaling after = scaling_;
   TESON_TRY_VOID(request.what == scale   ? after.scale(request.replicas, fleet())
@@ -260,10 +260,10 @@ bool Resizer::forgo(Group& group, const std::string& why) {
   groups_.vacate(group);
   scaling_.forgo_one();
   if (!is_added) {
-    run_.journal.warning(fmt::format(
+    run_.journal.warning(
         "a replacement cannot join, so the others save a checkpoint and go on without it: {}. Once "
         "that is fixed, run `teson scale {} --replicas {}`",
-        why, run_.paths.dir.string(), scaling_.replicas() + 1));
+        why, run_.paths.dir.string(), scaling_.replicas() + 1);
     run_.journal.resized(scaling_.replicas());
     run_.workers.checkpoint_now();
     return true;

@@ -142,9 +142,9 @@ void Restarter::on_not_respawned(Group& group, const Error& error) {
   }
   // No host has room for it until a lost one comes back, or another joins. The others train on.
   if (next.stranded != Stranded::no_host) {
-    run_.journal.warning(
-        fmt::format("{} waits for another machine{}", name_of_replica(run_.config, group.replica),
-                    cordon_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`"));
+    run_.journal.warning("{} waits for another machine{}",
+                         name_of_replica(run_.config, group.replica),
+                         cordon_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`");
   }
   groups_.tell(group,
                ReplicaLifecycle::Scheduled{now() + host_again, next.action, Stranded::no_host});

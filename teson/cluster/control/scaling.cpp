@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/ceil_div.h"
 #include "teson/console/terminal_text.h"
 
 namespace teson::cluster {
@@ -14,10 +15,6 @@ namespace {
 
 constexpr int replicas_max = 4096;  // the limit of cluster.replicas
 constexpr std::size_t listed_hosts_max = 16;
-
-int ceil_div(int dividend, int divisor) {
-  return (dividend + divisor - 1) / divisor;
-}
 
 bool names_host(const std::string& given, const std::string& host) {
   return host == given || host.starts_with(given + "/");
@@ -98,31 +95,29 @@ Result<void> Scaling::scale(int replicas, const Fleet& fleet) {
   const job::ClusterSection& cluster = config_->cluster;
   if (replicas < cluster.min_replicas) {
     return fail(ErrorKind::invalid,
-                fmt::format("expected at least cluster.min_replicas = {} replicas, found {}",
-                            cluster.min_replicas, replicas));
+                "expected at least cluster.min_replicas = {} replicas, found {}",
+                cluster.min_replicas, replicas);
   }
   if (const int most = std::min(waves(), replicas_max); replicas > most) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("expected at most {} replicas, found {}: each worker needs a lane, with "
-                    "batch.lanes = {} and cluster.shards = {}",
-                    most, replicas, config_->batch.lanes, cluster.shards));
+    return fail(ErrorKind::invalid,
+                "expected at most {} replicas, found {}: each worker needs a lane, with "
+                "batch.lanes = {} and cluster.shards = {}",
+                most, replicas, config_->batch.lanes, cluster.shards);
   }
   if (nodes_ == 0 && gpus_per_node_ > 0 && replicas > cluster.replicas &&
       replicas * cluster.workers_per_replica() > gpus_per_node_) {
-    return fail(ErrorKind::invalid,
-                fmt::format("{} replicas need {} GPUs, but the job has {} on its only host",
-                            replicas, replicas * cluster.workers_per_replica(), gpus_per_node_));
+    return fail(ErrorKind::invalid, "{} replicas need {} GPUs, but the job has {} on its only host",
+                replicas, replicas * cluster.workers_per_replica(), gpus_per_node_);
   }
   Scaling scaled = *this;
   scaled.replicas_ = replicas;
   if (const int fit = scaled.replicas_on(fleet);
       fleet.is_slurm_job && replicas > replicas_ && fit < replicas) {
     return fail(ErrorKind::invalid,
-                fmt::format("the job's nodes have room for {} replicas, and SLURM cannot add nodes "
-                            "to a running job. Run `teson host --join RUN` in another allocation "
-                            "first, or resume with more --nodes",
-                            fit));
+                "the job's nodes have room for {} replicas, and SLURM cannot add nodes "
+                "to a running job. Run `teson host --join RUN` in another allocation "
+                "first, or resume with more --nodes",
+                fit);
   }
   replicas_ = replicas;
   return {};
@@ -143,19 +138,18 @@ Result<void> Scaling::drain(const std::string& host, const Fleet& fleet) {
     after.drained_.insert(each);
   }
   if (!is_known) {
-    return fail(ErrorKind::invalid,
-                fmt::format("the job has no host '{}'; its hosts: {}", console::printable(host),
-                            host_list({fleet.hosts.begin(), fleet.hosts.end()})));
+    return fail(ErrorKind::invalid, "the job has no host '{}'; its hosts: {}",
+                console::printable(host), host_list({fleet.hosts.begin(), fleet.hosts.end()}));
   }
   const int needed = config_->cluster.min_replicas;
   if (const int fit = after.replicas_on(fleet); fit < needed) {
     return fail(ErrorKind::invalid,
-                fmt::format("without '{}' there is room for {}; add a healthy host of another name "
-                            "first, with `teson host --join RUN`",
-                            host,
-                            fit == 0 ? "no replica"
-                                     : fmt::format("only {} of cluster.min_replicas = {} replicas",
-                                                   fit, needed)));
+                "without '{}' there is room for {}; add a healthy host of another name "
+                "first, with `teson host --join RUN`",
+                host,
+                fit == 0
+                    ? "no replica"
+                    : fmt::format("only {} of cluster.min_replicas = {} replicas", fit, needed));
   }
   drained_ = std::move(after.drained_);
   drained_names_.insert(host);
@@ -177,8 +171,8 @@ Result<void> Scaling::undrain(const std::string& host) {
   });
   if (std::erase_if(drained_, [&](const std::string& each) { return names_host(host, each); }) > 0)
     return {};
-  return fail(ErrorKind::invalid, fmt::format("host '{}' is not drained; drained hosts: {}",
-                                              console::printable(host), host_list(drained_)));
+  return fail(ErrorKind::invalid, "host '{}' is not drained; drained hosts: {}",
+              console::printable(host), host_list(drained_));
 }
 
 void Scaling::forgo_one() {

@@ -2,8 +2,6 @@
 
 #include <csignal>
 
-#include <fmt/format.h>
-
 namespace teson::cluster {
 
 bool Stalls::on_quorum_event(const quorum::Event& event) {
@@ -15,8 +13,8 @@ bool Stalls::on_quorum_event(const quorum::Event& event) {
     warn_after_ = 2 * waited;
     groups_.signal(*group, SIGQUIT);
     groups_.stacks().take();
-    run_.journal.warning(fmt::format("{}; its stack is in '{}'", event.text,
-                                     (run_.paths.logs() / "stacks.txt").string()));
+    run_.journal.warning("{}; its stack is in '{}'", event.text,
+                         (run_.paths.logs() / "stacks.txt").string());
   }
   const StopBudget& budget = stops_.budget();
   const bool can_be_replaced = !event.members.empty() && groups_.any_trains(group);

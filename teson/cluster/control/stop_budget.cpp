@@ -23,10 +23,6 @@ constexpr double unknown_model_seconds = 120;
 // The size of a script's own checkpoint is not known until it has written one.
 constexpr Duration foreign_checkpoint_grace_min = std::chrono::minutes(10);
 
-Duration from_seconds(double seconds) {
-  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-}
-
 bool has_fixed_grace(const job::Config& config) {
   return config.cluster.grace_seconds != job::ClusterSection{}.grace_seconds;
 }

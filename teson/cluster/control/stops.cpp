@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <chrono>
 #include <csignal>
-#include <cstring>
 #include <utility>
 
 #include <fmt/format.h>
@@ -213,11 +212,11 @@ void Stops::warn_of_short_notice() {
     limit = {budget_.grace(), "cluster.grace_seconds", "Raise that"};
   if (*measured <= limit->time) return;
   has_warned_of_notice_ = true;
-  run_.journal.warning(fmt::format(
+  run_.journal.warning(
       "a step and a checkpoint take {:.1f} s, but {} allows {:g} s, so a preemption would lose the "
       "steps since the last checkpoint. {} to {:.0f} s",
       to_seconds(*measured), limit->name, to_seconds(limit->time), limit->remedy,
-      to_seconds(budget_.needed()) + 1));
+      to_seconds(budget_.needed()) + 1);
 }
 
 }  // namespace teson::cluster

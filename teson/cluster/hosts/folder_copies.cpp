@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/random.h"
 #include "teson/base/url.h"
 #include "teson/cluster/recovery_policy.h"
@@ -240,10 +241,9 @@ Result<void> FolderCopies::send(Machine& machine,
   for (const fs::path& path : {paths_.config(), paths_.secret()})
     TESON_TRY_VOID(copy(own_, far, path));
   const fs::path settings = paths_.dir / data::tokenizer_config_file;
-  std::error_code code;
-  if (job::has_corpus(config_) || fs::exists(job::prepared_dir(config_), code))
+  if (job::has_corpus(config_) || file_exists(job::prepared_dir(config_)))
     TESON_TRY_VOID(copy(own_, far, job::prepared_dir(config_)));
-  TESON_TRY_VOID(fs::exists(settings, code) ? copy(own_, far, settings) : far.remove(settings));
+  TESON_TRY_VOID(file_exists(settings) ? copy(own_, far, settings) : far.remove(settings));
   TESON_TRY(const auto here, checkpoints_of(own_));
   if (!here.empty()) TESON_TRY_VOID(copy(own_, far, here.front().path, approve_checkpoint));
   const fs::path base = job::base_model_dir(config_);
@@ -291,8 +291,7 @@ void FolderCopies::set_right() {
 void FolderCopies::keep_twice(const fs::path& checkpoint) {
   if (is_url(checkpoint)) return;
   queue_.post([this, checkpoint] {
-    std::error_code code;
-    const auto kept = fs::exists(checkpoint, code) ? give_away(checkpoint) : bring(checkpoint);
+    const auto kept = file_exists(checkpoint) ? give_away(checkpoint) : bring(checkpoint);
     if (!kept) {
       say_(fmt::format("'{}' lies on one machine alone: {}", checkpoint.string(),
                        kept.error().message));

@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/append.h"
 #include "teson/base/clock.h"
 #include "teson/base/contains.h"
 #include "teson/base/lines.h"
@@ -57,7 +58,7 @@ struct ToolAnswers {
     const auto [status, output] =
         answer ? std::pair(0, *answer) : status_and_output(answer.error());
     const reliability::GpuSurvey survey = judge(output);
-    findings.insert(findings.end(), survey.findings.begin(), survey.findings.end());
+    append(findings, survey.findings);
     if (status == 0 && survey.gpus > 0) {
       gpus = survey.gpus;
       obstacle.clear();

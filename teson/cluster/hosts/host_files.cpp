@@ -25,13 +25,12 @@ constexpr std::size_t entries_max = 1'000'000;
 
 Result<void> outcome(const std::error_code& code, const char* what, const std::string& path) {
   if (!code) return {};
-  return fail_errno(fmt::format("{} '{}'", what, path), code.value());
+  return fail_errno(what, path, code.value());
 }
 
 Result<FileEntry> entry_of(const fs::path& path) {
   struct stat info{};
-  if (::stat(path.c_str(), &info) != 0)
-    return fail_errno(fmt::format("stat '{}'", path.string()), errno);
+  if (::stat(path.c_str(), &info) != 0) return fail_errno("stat", path, errno);
   return FileEntry{path.string(), S_ISDIR(info.st_mode), static_cast<std::uint64_t>(info.st_size),
                    info.st_mode & 0777};
 }
@@ -88,7 +87,7 @@ Result<void> OwnFiles::write(const std::string& path, std::uint64_t offset, std:
   TESON_TRY(const Fd file, open_file(path, O_WRONLY | O_CREAT, mode));
   const auto place = static_cast<off_t>(offset);
   if (::ftruncate(file.get(), place) != 0 || ::lseek(file.get(), place, SEEK_SET) != place)
-    return fail_errno(fmt::format("write '{}'", path), errno);
+    return fail_errno("write", path, errno);
   return write_all(file.get(), bytes, path);
 }
 

@@ -13,7 +13,10 @@
 #include <ifaddrs.h>
 #include <netinet/in.h>
 
+#include "teson/base/append.h"
 #include "teson/base/clock.h"
+#include "teson/base/contains.h"
+#include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/cluster/hosts/fabric_check.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
@@ -52,7 +55,7 @@ std::string as_if_here(const std::string& agent) {
   for (const char* name : {"CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES",
                            "LD_LIBRARY_PATH", "PYTHONPATH", "HF_HOME"}) {
     // An empty list would hide all GPUs, and is meant for this host.
-    if (const char* value = std::getenv(name); value != nullptr && *value != '\0')
+    if (const std::string value = variable(name); !value.empty())
       script += fmt::format(" export {}={};", name, shell_word(value));
   }
   // The admission check and the ranks of `teson torchrun` need these too. A host's own come first.
@@ -98,8 +101,8 @@ Result<std::string> address_of_interface(const std::string& name) {
   }
   if (!found.empty()) return found;
   return fail(ErrorKind::invalid,
-              fmt::format("--interface: '{}' has no address on this host; expected one of {}", name,
-                          fmt::join(others, ", ")));
+              "--interface: '{}' has no address on this host; expected one of {}", name,
+              fmt::join(others, ", "));
 }
 
 }  // namespace
@@ -170,7 +173,7 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
   }
   for (const std::string& name : wanted.names) {
     std::vector<std::string> words = ssh();
-    words.insert(words.end(), {name, as_if_here(agent)});
+    append(words, {name, as_if_here(agent)});
     commands.push_back({.where = fmt::format("host '{}'", name),
                         .words = std::move(words),
                         .log_file = paths.logs() / fmt::format("host-{}.log", host_of(name))});
@@ -182,8 +185,8 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
 
 Result<void> check_hosts(const HostsWanted& wanted) {
   if (wanted.count_min > wanted.count) {
-    return fail(ErrorKind::invalid, fmt::format("--min-nodes {}: expected at most --nodes, {}",
-                                                wanted.count_min, wanted.count));
+    return fail(ErrorKind::invalid, "--min-nodes {}: expected at most --nodes, {}",
+                wanted.count_min, wanted.count);
   }
   if (wanted.from_here && (!wanted.names.empty() || slurm_nodes() > 0 || !can_submit_to_slurm())) {
     return fail(ErrorKind::invalid,
@@ -191,15 +194,14 @@ Result<void> check_hosts(const HostsWanted& wanted) {
                 "and is in none");
   }
   if (!wanted.names.empty() && wanted.count > static_cast<int>(wanted.names.size())) {
-    return fail(ErrorKind::invalid,
-                fmt::format("--nodes {} are more than the machines of --hosts", wanted.count));
+    return fail(ErrorKind::invalid, "--nodes {} are more than the machines of --hosts",
+                wanted.count);
   }
   for (const std::string& name : wanted.names) {
     // Neither an option of ssh nor a path of a log.
-    if (!name.empty() && name.front() != '-' && name.find('/') == std::string::npos) continue;
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("--hosts: expected names of machines, separated by commas; found '{}'", name));
+    if (!name.empty() && name.front() != '-' && !contains(name, '/')) continue;
+    return fail(ErrorKind::invalid,
+                "--hosts: expected names of machines, separated by commas; found '{}'", name);
   }
   TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
   const bool has_srun = wanted.from_here || (wanted.names.empty() && wanted.listen.empty());
@@ -211,8 +213,8 @@ Result<void> check_hosts(const HostsWanted& wanted) {
   }
   if (wanted.uses_allocation() &&
       (wanted.count_min > 0 ? wanted.count_min : wanted.count) > slurm_nodes()) {
-    return fail(ErrorKind::invalid, fmt::format("--nodes {} are more than the {} of this SLURM job",
-                                                wanted.count, slurm_nodes()));
+    return fail(ErrorKind::invalid, "--nodes {} are more than the {} of this SLURM job",
+                wanted.count, slurm_nodes());
   }
   if (wanted.listen.empty()) return {};
   const auto address = net::Address::parse(wanted.listen);
@@ -220,8 +222,7 @@ Result<void> check_hosts(const HostsWanted& wanted) {
   const bool anywhere = address->host() == "0.0.0.0" || address->host() == "::";
   if (address->family() == net::Address::Family::tcp && !anywhere) return {};
   return fail(ErrorKind::invalid,
-              fmt::format("--listen: other machines cannot reach '{}'; expected tcp:HOST:PORT",
-                          wanted.listen));
+              "--listen: other machines cannot reach '{}'; expected tcp:HOST:PORT", wanted.listen);
 }
 
 Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWanted& wanted,
@@ -268,8 +269,7 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
                                  fmt::format("{} {}", hosts->address_.to_string(), folder.secret()),
                                  program_folder(), excluded);
   events.say(fmt::format(
-      "waiting for {} machine{} at {}{}", wanted.count, wanted.count == 1 ? "" : "s",
-      hosts->address_.to_string(),
+      "waiting for {} at {}{}", counted(wanted.count, "machine"), hosts->address_.to_string(),
       commands.empty() && std::getenv(pods_job_variable) == nullptr
           ? fmt::format(". Start on each: {} host --join {}", (program_folder() / "teson").string(),
                         folder.paths().dir.string())

@@ -5,7 +5,6 @@
 #include <filesystem>
 #include <optional>
 #include <set>
-#include <system_error>
 
 #include "teson/base/clock.h"
 #include "teson/base/file_exists.h"

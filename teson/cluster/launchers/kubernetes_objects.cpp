@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/contains.h"
 #include "teson/base/json.h"
 #include "teson/base/lines.h"
 #include "teson/base/random.h"
@@ -203,13 +204,13 @@ Result<void> check_name(const std::string& name, const char* setting, const char
     return is_letter(c) || (c >= '0' && c <= '9') || c == '-';
   };
   if (!name.empty() && name.size() <= name_bytes_max && is_letter(name.front()) &&
-      name.back() != '-' && std::all_of(name.begin(), name.end(), is_allowed))
+      name.back() != '-' && std::ranges::all_of(name, is_allowed))
     return {};
   return fail(ErrorKind::invalid,
-              fmt::format("{}: on Kubernetes expected a letter, then letters, digits and "
-                          "'-', all lower case and at most {}; found '{}': give it another one "
-                          "({})",
-                          setting, name_bytes_max, name, remedy));
+              "{}: on Kubernetes expected a letter, then letters, digits and "
+              "'-', all lower case and at most {}; found '{}': give it another one "
+              "({})",
+              setting, name_bytes_max, name, remedy);
 }
 
 // YAML reads strings as JSON writes them.
@@ -324,8 +325,7 @@ Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
                                                     const std::string& source,
                                                     const std::string& options, PodsWanted wanted) {
   TESON_TRY_VOID(check_name(name, "the script's name", "rename the file"));
-  if (std::ranges::any_of(wanted.words,
-                          [](const auto& word) { return word.find('\n') != word.npos; }))
+  if (std::ranges::any_of(wanted.words, [](const auto& word) { return contains(word, '\n'); }))
     return fail(ErrorKind::invalid, "--on kubernetes: an argument has a line break; remove it");
   const std::string file = name + ".py";
   wanted.words.insert(wanted.words.begin(), "/teson/" + file);

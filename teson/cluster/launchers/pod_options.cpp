@@ -18,7 +18,7 @@ namespace {
 using Json = nlohmann::ordered_json;
 
 Failure malformed(const char* option, const char* form, const std::string& found) {
-  return fail(ErrorKind::invalid, fmt::format("{}: expected {}; found '{}'", option, form, found));
+  return fail(ErrorKind::invalid, "{}: expected {}; found '{}'", option, form, found);
 }
 
 bool is_gpu_resource(std::string_view name) {

@@ -12,7 +12,9 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/append.h"
 #include "teson/base/clock.h"
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
@@ -100,10 +102,10 @@ std::vector<std::string> without(const char* const (&variables)[count],
                                  const std::vector<std::string>& command) {
   std::vector<std::string> words;
   for (const char* const name : variables) {
-    if (std::getenv(name) != nullptr) words.insert(words.end(), {"-u", name});
+    if (std::getenv(name) != nullptr) append(words, {"-u", name});
   }
   if (!words.empty()) words.insert(words.begin(), "env");
-  words.insert(words.end(), command.begin(), command.end());
+  append(words, command);
   return words;
 }
 
@@ -118,7 +120,7 @@ Result<std::string> state_of(const SlurmJobId& id) {
     return std::string(rest);
   }
   // So long over that nobody knows it.
-  if (!state && state.error().message.find("Invalid job id") != std::string::npos) return "";
+  if (!state && contains(state.error().message, "Invalid job id")) return "";
   return state;
 }
 
@@ -161,15 +163,14 @@ std::vector<std::string> srun_agents(int nodes, int gpus_per_node, const std::st
                                     "--overlap", "--ntasks-per-node=1", "--export=ALL"};
   if (nodes > 0) words.push_back(fmt::format("--nodes={}", nodes));
   if (gpus_per_node > 0) words.push_back(fmt::format("--gpus-per-node={}", gpus_per_node));
-  std::ranges::copy(container.srun_options(), std::back_inserter(words));
-  words.insert(words.end(),
-               {"/bin/sh", "-c", "trap '' TERM INT HUP; " + container.preamble() + script});
+  append(words, container.srun_options());
+  append(words, {"/bin/sh", "-c", "trap '' TERM INT HUP; " + container.preamble() + script});
   return without(task_variables, container ? without(python_variables, words) : words);
 }
 
 // To sbatch, % begins a pattern, unless the name has a backslash, which it then drops.
 std::string as_file_pattern(const std::string& path) {
-  const char special = path.find('\\') != std::string::npos ? '\\' : '%';
+  const char special = contains(path, '\\') ? '\\' : '%';
   std::string pattern;
   for (const char c : path)
     pattern.append(c == special ? 2 : 1, c);
@@ -182,8 +183,8 @@ std::optional<bool> was_cancelled(const std::string& mark) {
   const auto jobs =
       ask_slurm({"squeue", "--noheader", "--states=CANCELLED,COMPLETING", "--format=%T %k"});
   if (!jobs) return std::nullopt;
-  if (jobs->find("CANCELLED " + mark) != std::string::npos) return true;
-  if (jobs->find(mark) == std::string::npos) return false;
+  if (contains(*jobs, "CANCELLED " + mark)) return true;
+  if (!contains(*jobs, mark)) return false;
   return std::nullopt;
 }
 
@@ -196,7 +197,7 @@ std::string_view value_of(std::string_view line, std::string_view key, std::stri
 }
 
 Failure refusal(const Error& error) {
-  if (error.message.find("Unable to contact") != std::string::npos) return fail(error);
+  if (contains(error.message, "Unable to contact")) return fail(error);
   return fail(
       ErrorKind::invalid,
       "SLURM refuses the job; check --nodes, --gpus-per-node and --sbatch. " + error.message);
@@ -229,11 +230,10 @@ int parse_gpus_per_node(std::string_view text) {
   while (!text.empty()) {
     // "Nodes=n[1-2] CPU_IDs=0-95 Mem=0 GRES=gpu:h100:8(IDX:0-7),nvme:1"
     const std::string_view line = take_line(text);
-    if (line.find(" CPU_IDs=") == line.npos) continue;
+    if (!contains(line, " CPU_IDs=")) continue;
     int gpus = 0;
     for (std::string_view rest = value_of(line, " GRES=", " "); !rest.empty();) {
-      const std::string_view entry = rest.substr(0, rest.find(','));
-      rest.remove_prefix(std::min(entry.size() + 1, rest.size()));
+      const std::string_view entry = take_until(rest, ',');
       const std::string_view count = entry.substr(0, entry.find('('));
       if (count.starts_with("gpu:"))
         gpus += parse_number<std::uint8_t>(count.substr(count.rfind(':') + 1)).value_or(0);
@@ -270,11 +270,10 @@ std::vector<std::string> known_slurm_nodes(const std::set<std::string>& names) {
 std::optional<SlurmJobId> parse_job_id(std::string_view text) {
   std::optional<SlurmJobId> id;
   while (!text.empty()) {
-    const std::string_view line = take_line(text);
-    const std::size_t end = std::min(line.find(';'), line.size());
-    if (parse_number<std::uint32_t>(line.substr(0, end)) && line.find(' ') == line.npos)
-      id = {std::string(line.substr(0, end)),
-            std::string(line.substr(std::min(end + 1, line.size())))};
+    std::string_view line = take_line(text);
+    if (contains(line, ' ')) continue;
+    const std::string_view number = take_until(line, ';');
+    if (parse_number<std::uint32_t>(number)) id = {std::string(number), std::string(line)};
   }
   return id;
 }
@@ -295,7 +294,7 @@ std::optional<Duration> parse_slurm_time(std::string_view text) {
 std::optional<Duration> parse_time_limit(std::string_view text) {
   // Unlike in squeue's output, a lone number is minutes, and after days come hours.
   std::string full(text);
-  const std::ptrdiff_t colons_min = full.find('-') != std::string::npos ? 2 : 1;
+  const std::ptrdiff_t colons_min = contains(full, '-') ? 2 : 1;
   while (std::ranges::count(full, ':') < colons_min)
     full += ":0";
   const auto limit = parse_slurm_time(full);
@@ -321,7 +320,7 @@ std::vector<DrainedNode> parse_drained_nodes(std::string_view text) {
     const std::string_view line = take_line(text);
     const std::string_view name = value_of(line, "NodeName=", " ");
     const std::string_view state = value_of(line, " State=", " ");  // "MIXED+DRAIN", "FAILING"
-    if (state.find("DRAIN") == state.npos && state.find("FAIL") == state.npos) continue;
+    if (!contains(state, "DRAIN") && !contains(state, "FAIL")) continue;
     // "Reason=the fan is loud [root@2026-12-21T05:00:00]"
     const std::string_view reason = value_of(line, " Reason=", " [");
     drained.push_back(
@@ -344,21 +343,21 @@ Result<void> check_slurm_options(const std::vector<std::string>& options) {
   for (const std::string& option : options) {
     if (!option.starts_with("--") || option.size() == 2) {
       return fail(ErrorKind::invalid,
-                  fmt::format("--sbatch: expected one long option with its value, such as "
-                              "--sbatch=--partition=gpu; found '{}'",
-                              option));
+                  "--sbatch: expected one long option with its value, such as "
+                  "--sbatch=--partition=gpu; found '{}'",
+                  option);
     }
     const std::string name = option.substr(0, option.find('='));
     if (name.starts_with("--container")) {
       return fail(ErrorKind::invalid,
-                  fmt::format("--sbatch: in a container the controller could not reach SLURM; "
-                              "move {0} to --container='{0}=…'",
-                              name));
+                  "--sbatch: in a container the controller could not reach SLURM; "
+                  "move {0} to --container='{0}=…'",
+                  name);
     }
     for (const char* own : {"--nodes", "--output", "--error", "--signal", "--wrap", "--array"}) {
       if (name != own) continue;
-      return fail(ErrorKind::invalid,
-                  fmt::format("--sbatch: leave out {}; teson train decides that itself", name));
+      return fail(ErrorKind::invalid, "--sbatch: leave out {}; teson train decides that itself",
+                  name);
     }
   }
   return {};
@@ -407,7 +406,7 @@ AgentCommand slurm_agents_alone(const std::string& agent, const job::RunPaths& p
   for (const auto& more : {allocation_options(request),
                            {"--comment=" + request.mark},
                            srun_agents(0, request.gpus_per_node, agent, container)})
-    words.insert(words.end(), more.begin(), more.end());
+    append(words, more);
   return {.where = fmt::format("the {} nodes of the SLURM job", request.nodes),
           .words = std::move(words),
           .log_file = paths.logs() / "hosts.log",
@@ -429,7 +428,7 @@ BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request) {
                            fmt::format("--signal=B:TERM@{}", notice),
                            "--output=" + as_file_pattern(log_file(paths))},
                .notice = std::chrono::seconds(notice)};
-  std::ranges::copy(allocation_options(request), std::back_inserter(job.command));
+  append(job.command, allocation_options(request));
   job.script =
       fmt::format(fmt::runtime(batch_script),
                   fmt::arg("filters", fmt::format("{}", fmt::join(filter_variables, " "))),
@@ -445,14 +444,13 @@ BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request) {
 
 Result<void> check_batch_job(const BatchJob& job) {
   if (const auto limit = time_limit_of(job.command); limit && *limit <= job.notice) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("a time limit of {:g} s leaves no time for a step, since {:g} s are kept "
-                    "for the last checkpoint; raise it (--sbatch=--time=…){}",
-                    to_seconds(*limit), to_seconds(job.notice),
-                    job.notice > std::chrono::seconds(notice_seconds_min)
-                        ? ", or set cluster.grace_seconds to less"
-                        : ""));
+    return fail(ErrorKind::invalid,
+                "a time limit of {:g} s leaves no time for a step, since {:g} s are kept "
+                "for the last checkpoint; raise it (--sbatch=--time=…){}",
+                to_seconds(*limit), to_seconds(job.notice),
+                job.notice > std::chrono::seconds(notice_seconds_min)
+                    ? ", or set cluster.grace_seconds to less"
+                    : "");
   }
   std::vector<std::string> command = job.command;
   command.insert(command.begin() + 1, "--test-only");
@@ -461,7 +459,7 @@ Result<void> check_batch_job(const BatchJob& job) {
   // Nodes that are down fail this test too, although the job could wait for them.
   const std::string& message = tested.error().message;
   for (const char* passing : {"not available", "are busy"}) {
-    if (message.find(passing) != std::string::npos) return {};
+    if (contains(message, passing)) return {};
   }
   return refusal(tested.error());
 }

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/log.h"
 #include "teson/cluster/launchers/slurm.h"
@@ -111,7 +112,7 @@ class SlurmScheduler final : public Scheduler {
     if (std::exchange(has_asked_, true)) return eviction_limit_;
     const auto partition =
         ask_slurm({"scontrol", "show", "partition", "--oneliner", job_field(job_, "%P")});
-    if (!partition || partition->find("PreemptMode=OFF") != std::string::npos) return std::nullopt;
+    if (!partition || contains(*partition, "PreemptMode=OFF")) return std::nullopt;
     const std::string site = ask_slurm({"scontrol", "show", "config"}).value_or("");
     return eviction_limit_ = {std::chrono::seconds(number_after(*partition, "GraceTime") +
                                                    number_after(site, "KillWait")),

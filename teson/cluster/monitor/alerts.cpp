@@ -39,10 +39,9 @@ void Alerts::add(const job::EventRecord& event) {
 
 void Alerts::add(const job::StepRecord& step) {
   constexpr double stall_steps = 5;
-  const std::chrono::duration<double> steps(stall_steps * step.seconds);
   step_ = step.step;
   progress_at_ = now();
-  stall_ = std::max(stall_min_, std::chrono::duration_cast<Duration>(steps));
+  stall_ = std::max(stall_min_, from_seconds(stall_steps * step.seconds));
   if (const auto spike = spikes_.add(step)) {
     add(Alert{"loss_spike",
               fmt::format("step {}: loss {:.4g} (usually {:.4g}), gradient norm {:.4g} ({:.4g})",

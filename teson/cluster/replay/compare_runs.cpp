@@ -4,10 +4,10 @@
 #include <array>
 #include <string_view>
 #include <utility>
-#include <vector>
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/job_data.h"
 #include "teson/data/origins.h"
@@ -120,8 +120,7 @@ std::string keys_that_differ(const Runs& runs, std::int64_t step, bool have_same
       runs[0]->find(step)->learning_rate == runs[1]->find(step)->learning_rate;
   std::string lines;
   for (const job::ConfigKey& key : job::config_keys()) {
-    const bool matters = key.scope == job::KeyScope::identity ||
-                         std::ranges::count(others, key.name) > 0 ||
+    const bool matters = key.scope == job::KeyScope::identity || contains(others, key.name) ||
                          (key.name == "train.steps" && !have_same_rate);
     if (!matters || key.name == "data.skip_batches" || (key.table() == "data" && have_same_tokens))
       continue;

@@ -12,6 +12,7 @@
 #include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/append.h"
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/cluster/programs.h"
@@ -157,10 +158,9 @@ std::string skipping_command(const RecordedRun& run, std::int64_t checkpoint, st
   if (checkpoint == 0) {
     words.emplace_back("--start-anew");
   } else {
-    words.insert(words.end(), {"--rewind", std::to_string(checkpoint)});
+    append(words, {"--rewind", std::to_string(checkpoint)});
   }
-  words.insert(words.end(),
-               {"--set", fmt::format("data.skip_batches=[\"{}\"]", fmt::join(skipped, "\",\""))});
+  append(words, {"--set", fmt::format("data.skip_batches=[\"{}\"]", fmt::join(skipped, "\",\""))});
   return shell_command(words);
 }
 

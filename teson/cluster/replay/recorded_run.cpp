@@ -1,9 +1,6 @@
 #include "teson/cluster/replay/recorded_run.h"
 
 #include <algorithm>
-#include <system_error>
-
-#include <fmt/format.h>
 
 #include "teson/base/file_exists.h"
 #include "teson/cluster/recovery_policy.h"
@@ -14,9 +11,8 @@ namespace teson::cluster {
 Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
   RecordedRun run{.paths = {dir}};
   if (!file_exists(run.paths.config())) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("'{}' holds no run; name a run's directory, such as runs/NAME", dir.string()));
+    return fail(ErrorKind::invalid, "'{}' holds no run; name a run's directory, such as runs/NAME",
+                dir.string());
   }
   TESON_TRY(run.config, job::load_config(run.paths.config()));
   if (!recovery_policy(run.config).owns_checkpoints)
@@ -27,8 +23,8 @@ Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
   TESON_TRY(run.steps, job::read_step_records(run.paths.metrics()));
   TESON_TRY(run.events, job::read_event_records(run.paths.events()));
   if (!run.steps.empty()) return run;
-  return fail(ErrorKind::invalid,
-              fmt::format("the run in '{}' has committed no step; train it first", dir.string()));
+  return fail(ErrorKind::invalid, "the run in '{}' has committed no step; train it first",
+              dir.string());
 }
 
 const job::StepRecord* RecordedRun::find(std::int64_t step) const {

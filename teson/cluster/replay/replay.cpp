@@ -9,7 +9,6 @@
 #include <utility>
 
 #include <fcntl.h>
-#include <fmt/format.h>
 #include <unistd.h>
 
 #include "teson/base/file.h"
@@ -71,9 +70,8 @@ Result<ReplayStart> find_start(const ReplayRequest& request, bool may_be_next) {
   TESON_TRY(start.run, RecordedRun::read(request.run));
   const std::int64_t step = request.step, last = start.run.steps.back().step;
   if (start.run.find(step) == nullptr && !(may_be_next && step == last + 1)) {
-    return fail(ErrorKind::invalid,
-                fmt::format("--step: '{}' has no record of step {}; its last step is {}",
-                            request.run.string(), step, last));
+    return fail(ErrorKind::invalid, "--step: '{}' has no record of step {}; its last step is {}",
+                request.run.string(), step, last);
   }
   TESON_TRY_VOID(refuse_unfinished_rewind(start.run.config));
   TESON_TRY(start.checkpoint, checkpoint_before(start.run.config, step));
@@ -86,15 +84,14 @@ Result<ReplayStart> find_start(const ReplayRequest& request, bool may_be_next) {
                                             request.overrides));
   if (const auto changed = job::config_difference(start.run.config_at(step), start.config);
       !changed.empty()) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("--set: {} was {} in this step, and a replay can change only the layout",
-                    changed.front().key, changed.front().left));
+    return fail(ErrorKind::invalid,
+                "--set: {} was {} in this step, and a replay can change only the layout",
+                changed.front().key, changed.front().left);
   }
   if (!job::is_script(start.config)) start.config.train.evaluate_batches = 0;
-  console::tell(fmt::format("replay: steps {} to {}, from {}\n", start.step() + 1, step,
-                            start.checkpoint ? "'" + start.checkpoint->path.string() + "'"
-                                             : "the initial weights, as no checkpoint is earlier"));
+  console::tell("replay: steps {} to {}, from {}\n", start.step() + 1, step,
+                start.checkpoint ? "'" + start.checkpoint->path.string() + "'"
+                                 : "the initial weights, as no checkpoint is earlier");
   return start;
 }
 
@@ -124,7 +121,7 @@ Result<job::Config> fill_replay_folder(const ReplayStart& start, std::int64_t st
     std::error_code code;
     const fs::path original = job::run_dir(start.run.config) / name;
     if (fs::exists(original, code)) fs::create_symlink(original, folder / name, code);
-    if (code) return fail_errno(fmt::format("link '{}'", original.string()), code.value());
+    if (code) return fail_errno("link", original, code.value());
   }
   std::error_code missing;  // Only a script has notes.
   fs::copy(job::run_dir(start.run.config) / "notes", folder / "notes", missing);
@@ -164,8 +161,8 @@ Result<void> train_until(const job::Config& config, std::int64_t step) {
   // Like the run itself, it may end there for train.nan_limit.
   if (end.step == step) return {};
   if (end.kind != job::EndKind::failed) {
-    return fail(ErrorKind::invalid,
-                fmt::format("the script has ended after step {}; restore it as it was", end.step));
+    return fail(ErrorKind::invalid, "the script has ended after step {}; restore it as it was",
+                end.step);
   }
   // The user has not chosen the fixed membership.
   const std::size_t cause =

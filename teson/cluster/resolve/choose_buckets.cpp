@@ -63,9 +63,9 @@ AutomaticBuckets automatic_buckets(const Draft& draft, const GpuCheck& check) {
       console::tell("teson: a host's bandwidth could not be measured; set cluster.link_gbps\n");
     const plan::WorkerPlan worker =
         measures ? plan::plan_worker(measured, *passes, device, machines) : planned;
-    console::tell(fmt::format(
+    console::tell(
         "buckets: {}{}\n", plan::buckets_note(worker, config),
-        measures && link ? fmt::format(", for a measured {:.3g} Gbit/s per worker", *link) : ""));
+        measures && link ? fmt::format(", for a measured {:.3g} Gbit/s per worker", *link) : "");
     return worker.sizes;
   };
   return AutomaticBuckets{planned.sizes, choose};

@@ -3,6 +3,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/random.h"
 #include "teson/cluster/control/scaling.h"
 #include "teson/cluster/launchers/slurm.h"
@@ -38,15 +39,14 @@ Result<void> use_gpus(Draft& draft) {
   if (!assigned && is_asked) return fail(assigned.error());
   if (!assigned) {
     if (wanted.train.device == job::DeviceKind::cpu) return {};
-    console::tell(
-        fmt::format("not one worker for each of the job's GPUs: {}\n", assigned.error().message));
+    console::tell("not one worker for each of the job's GPUs: {}\n", assigned.error().message);
     wanted.train.device = job::DeviceKind::cuda;
     if (job::validate_config(wanted, "")) config = wanted;
     return {};
   }
   if (assigned->cluster.replicas != config.cluster.replicas) {
-    console::tell(fmt::format("cluster.replicas = {}, for one worker on each of {} GPUs\n",
-                              assigned->cluster.replicas, nodes * gpus));
+    console::tell("cluster.replicas = {}, for one worker on each of {} GPUs\n",
+                  assigned->cluster.replicas, nodes * gpus);
   }
   config = std::move(*assigned);
   hosts.gpus_per_node = gpus;
@@ -77,9 +77,9 @@ Result<void> choose_hosts(Draft& draft) {
   const auto lighthouse = net::Address::parse(config.cluster.lighthouse);
   if (hosts.encrypt && lighthouse && !lighthouse->encrypted()) {
     return fail(ErrorKind::invalid,
-                fmt::format("--encrypt: cluster.lighthouse = '{}' is not encrypted; expected "
-                            "tls:HOST:PORT",
-                            config.cluster.lighthouse));
+                "--encrypt: cluster.lighthouse = '{}' is not encrypted; expected "
+                "tls:HOST:PORT",
+                config.cluster.lighthouse);
   }
   TESON_TRY_VOID(check_hosts(hosts));
   TESON_TRY_VOID(use_gpus(draft));
@@ -91,9 +91,9 @@ Result<void> choose_hosts(Draft& draft) {
   auto& wanted = config.cluster;
   const int hosts_per_replica = wanted.workers_per_replica() / wanted.tensor_parallel;
   if (wanted.replicas * hosts_per_replica < hosts.count) {
-    wanted.replicas = (hosts.count + hosts_per_replica - 1) / hosts_per_replica;
-    console::tell(fmt::format("cluster.replicas = {}, so that each of {} machines has work\n",
-                              wanted.replicas, hosts.count));
+    wanted.replicas = ceil_div(hosts.count, hosts_per_replica);
+    console::tell("cluster.replicas = {}, so that each of {} machines has work\n", wanted.replicas,
+                  hosts.count);
     // With so many other values may not fit.
     TESON_TRY_VOID(job::validate_config(config, "the configuration"));
   }
@@ -110,9 +110,9 @@ Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check) {
       Scaling(config, hosts.count, hosts.gpus_per_node).first_replicas(hosts.count_min);
   auto valid = check_scalable(config);
   if (valid && replicas < config.cluster.min_replicas) {
-    valid = fail(ErrorKind::invalid,
-                 fmt::format("these have room for {} replicas, and cluster.min_replicas is {}",
-                             replicas, config.cluster.min_replicas));
+    valid =
+        fail(ErrorKind::invalid, "these have room for {} replicas, and cluster.min_replicas is {}",
+             replicas, config.cluster.min_replicas);
   }
   if (valid && check) valid = check({0, replicas, hosts.count_min});
   return valid ? valid : fail(valid.error().in(fmt::format("--min-nodes {}", hosts.count_min)));

@@ -57,9 +57,9 @@ Result<void> keep_version(const char* key, std::optional<int>& given, std::optio
   const int version = recorded.value_or(1);
   if (std::exchange(given, version).value_or(version) == version) return {};
   return fail(ErrorKind::invalid,
-              fmt::format("{}: the run began with {}, and keeps its tokens and bits; leave the "
-                          "key out, or name another folder (--run-dir)",
-                          key, version));
+              "{}: the run began with {}, and keeps its tokens and bits; leave the "
+              "key out, or name another folder (--run-dir)",
+              key, version);
 }
 
 // A job may give its base model a longer context, other RoPE settings and more tokens.
@@ -93,11 +93,11 @@ Result<void> check_run_as_base(const job::Config& config, const job::Config& wri
       key_that_needs_python(config) == nullptr)
     return {};
   return fail(ErrorKind::invalid,
-              fmt::format("train.init_from: '{}' is a run, but this job's model is built by "
-                          "transformers. Export it first (teson export {} FOLDER{}), and name "
-                          "that folder",
-                          config.train.init_from, shell_word(config.train.init_from),
-                          writer.lora.rank > 0 ? " --merge" : ""));
+              "train.init_from: '{}' is a run, but this job's model is built by "
+              "transformers. Export it first (teson export {} FOLDER{}), and name "
+              "that folder",
+              config.train.init_from, shell_word(config.train.init_from),
+              writer.lora.rank > 0 ? " --merge" : "");
 }
 
 // Decides between the built-in model and transformers, unless the job or the run has.
@@ -110,17 +110,15 @@ Result<void> choose_builder(Draft& draft) {
     if (const auto* writer = draft.base_model->writer()) return check_run_as_base(config, *writer);
     if (is_bare(draft.pretrained.model)) {
       if (!uses_transformers(config) && key_that_needs_python(config) == nullptr) return {};
-      return fail(
-          ErrorKind::invalid,
-          fmt::format(
-              "train.init_from: '{}' has only weights, from which transformers cannot build a "
-              "model; name a folder with its config.json, or your own model.module",
-              config.train.init_from));
+      return fail(ErrorKind::invalid,
+                  "train.init_from: '{}' has only weights, from which transformers cannot build a "
+                  "model; name a folder with its config.json, or your own model.module",
+                  config.train.init_from);
     }
     if (!uses_transformers(config)) {
       const std::string reason = why_not_built_in(config, draft.pretrained.model);
       if (reason.empty()) return {};
-      console::tell(fmt::format("model:  built by transformers, since {}\n", reason));
+      console::tell("model:  built by transformers, since {}\n", reason);
     }
   } else if (!uses_transformers(*draft.record) && !uses_transformers(config) &&
              key_that_needs_python(config) == nullptr) {
@@ -154,9 +152,9 @@ Result<void> open_base_model(Draft& draft) {
                 : base_reference(config).locate(config.model.python, draft.stop));
   if (!config.train.init_revision.empty() && !file_exists(draft.pretrained.model / "config.json")) {
     return fail(ErrorKind::invalid,
-                fmt::format("train.init_from: '{}' has no config.json; name a whole model in the "
-                            "format of transformers, not an adapter or a GGUF file",
-                            config.train.init_from));
+                "train.init_from: '{}' has no config.json; name a whole model in the "
+                "format of transformers, not an adapter or a GGUF file",
+                config.train.init_from);
   }
   TESON_TRY(draft.base_model, weights::ModelSource::open_without_weights(draft.pretrained.model));
   return {};
@@ -169,8 +167,8 @@ Result<void> find_base_weights(Draft& draft) {
     return {};
   if (!config.train.init_revision.empty()) {
     TESON_TRY_VOID(open_base_model(draft));
-    console::tell(fmt::format("model:  {} at revision {}\n", config.train.init_from,
-                              config.train.init_revision));
+    console::tell("model:  {} at revision {}\n", config.train.init_from,
+                  config.train.init_revision);
     // What transformers would refuse is not worth its download.
     if (uses_transformers(config) && !draft.record && !has_weights(draft.pretrained.model))
       TESON_TRY_VOID(weights::check_causal_lm(config, draft.pretrained.model, draft.stop));
@@ -209,9 +207,9 @@ Result<void> take_base_shape(Draft& draft) {
     return job::take_numbers(config, amended(job::model_section(*shape), config.model),
                              fmt::format("'{}'", config.train.init_from));
   return fail(ErrorKind::invalid,
-              fmt::format("train.init_from: '{}' holds a module of your own; name it as "
-                          "model.module here, too",
-                          config.train.init_from));
+              "train.init_from: '{}' holds a module of your own; name it as "
+              "model.module here, too",
+              config.train.init_from);
 }
 
 Result<void> keep_base_model(const Draft& draft) {
@@ -227,7 +225,7 @@ Result<void> keep_base_model(const Draft& draft) {
   std::error_code code;
   fs::remove_all(link, code);
   if (!code) fs::create_directory_symlink(model, link, code);
-  if (code) return fail_errno(fmt::format("link '{}'", link.string()), code.value());
+  if (code) return fail_errno("link", link, code.value());
   return {};
 }
 

@@ -1,7 +1,6 @@
 #include <algorithm>
 #include <vector>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/cluster/resolve/internal/steps.h"
@@ -46,19 +45,18 @@ Result<void> choose_packing(Draft& draft) {
   if (problem.empty() || (is_asked_for && found.at("is_certain") == false)) return {};
   if (is_asked_for) {
     return fail(ErrorKind::invalid,
-                fmt::format("{} is true, but this model cannot keep documents apart: {}. Leave the "
-                            "key out, or set data.document_masking = false to let them see each "
-                            "other",
-                            config.data.document_masking ? "data.document_masking" : "data.packing",
-                            problem));
+                "{} is true, but this model cannot keep documents apart: {}. Leave the "
+                "key out, or set data.document_masking = false to let them see each "
+                "other",
+                config.data.document_masking ? "data.document_masking" : "data.packing", problem);
   }
   const double packed = sequences_per_epoch(config, corpus);
   config.data.packing = false;
   if (packed == 0) return {};
-  console::tell(fmt::format(
+  console::tell(
       "packing: each conversation gets a sequence of its own, because {}. An epoch takes {:.1f} "
       "times as many sequences as packed; a shorter batch.sequence_length saves padding\n",
-      problem, sequences_per_epoch(config, corpus) / packed));
+      problem, sequences_per_epoch(config, corpus) / packed);
   return {};
 }
 

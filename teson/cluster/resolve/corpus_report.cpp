@@ -4,6 +4,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/counted.h"
 #include "teson/console/live_line.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/source_format.h"
@@ -11,25 +12,20 @@
 namespace teson::cluster {
 namespace {
 
-const char* plural(std::uint64_t count) {
-  return count == 1 ? "" : "s";
-}
-
 std::string skipped_files(const data::CorpusOptions& corpus) {
   data::SkippedFiles skipped;
   const auto sources = data::list_sources(corpus, &skipped);
   std::string text;
   if (sources && skipped.count > 0) {
-    text +=
-        fmt::format("corpus: {} file{} taken, {} skipped that {} no text by name, such as '{}'\n",
-                    sources->size(), plural(sources->size()), skipped.count,
-                    skipped.count == 1 ? "is" : "are", skipped.example);
+    text += fmt::format("corpus: {} taken, {} skipped that {} no text by name, such as '{}'\n",
+                        counted(sources->size(), "file"), skipped.count,
+                        skipped.count == 1 ? "is" : "are", skipped.example);
   }
   if (const auto& others = skipped.other_splits; !others.empty()) {
     text += fmt::format(
-        "corpus: {} file{} of a test or validation split left out, such as '{}'; data.validation "
+        "corpus: {} of a test or validation split left out, such as '{}'; data.validation "
         "evaluates on such files\n",
-        others.size(), plural(others.size()), others.front());
+        counted(others.size(), "file"), others.front());
   }
   return text;
 }
@@ -75,12 +71,11 @@ std::string describe_corpus(const data::PrepareOptions& options, const data::Pre
   std::string text = findings(manifest.findings) + version_warning(options.corpus, corpus);
   if (fresh) text += skipped_files(options.corpus);
   if (const auto count = manifest.counts.duplicates; fresh && count > 0) {
-    text += fmt::format(
-        "corpus: {} document{} left out, the same as an earlier one (data.keep_duplicates)\n",
-        count, plural(count));
+    text += fmt::format("corpus: {} left out, the same as an earlier one (data.keep_duplicates)\n",
+                        counted(count, "document"));
   }
   if (const auto count = manifest.counts.empty; fresh && count > 0)
-    text += fmt::format("corpus: {} empty document{} left out\n", count, plural(count));
+    text += fmt::format("corpus: {} left out\n", counted(count, "empty document"));
   if (!options.corpus.tokenizer && manifest.vocabulary < options.vocabulary_size) {
     text += fmt::format(
         "vocabulary: {} tokens, not the {} of data.vocabulary: the training text "

@@ -36,7 +36,7 @@ class DryRuns {
     std::error_code code;
     std::string folder = std::filesystem::temp_directory_path(code) / "teson-plan-XXXXXX";
     if (code) return fail_errno("find the temporary folder (TMPDIR)", code.value());
-    if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make '" + folder + "'", errno);
+    if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make", folder, errno);
     made_.emplace_back(folder);
     TESON_TRY_VOID(describe_python_model(config, folder, stop_));
     add(config, folder);

@@ -1,8 +1,6 @@
 #include <algorithm>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/utf8.h"
@@ -39,11 +37,11 @@ Result<void> check_same_tokens(const job::Config& config, const data::Tokenizer&
     const bool in_both = !here.empty() && !there.empty();
     if (here == there || !in_both || ours.special(here) || theirs.special(there)) continue;
     return fail(ErrorKind::invalid,
-                fmt::format("data.tokenizer is another one than that of train.init_from: token {} "
-                            "is '{}' in '{}' and '{}' in '{}'. Leave data.tokenizer out: the "
-                            "model brings its own",
-                            id, console::printable(here), config.data.tokenizer,
-                            console::printable(there), config.train.init_from));
+                "data.tokenizer is another one than that of train.init_from: token {} "
+                "is '{}' in '{}' and '{}' in '{}'. Leave data.tokenizer out: the "
+                "model brings its own",
+                id, console::printable(here), config.data.tokenizer, console::printable(there),
+                config.train.init_from);
   }
   return {};
 }
@@ -117,9 +115,9 @@ Result<void> take_tokenizer(Draft& draft, std::size_t& base_tokens) {
   }
   if (!tokenizer && json.empty()) {
     return fail(ErrorKind::invalid,
-                fmt::format("train.init_from: '{}' has no tokenizer that can be read; name the "
-                            "one that the model was made with: data.tokenizer",
-                            config.train.init_from));
+                "train.init_from: '{}' has no tokenizer that can be read; name the "
+                "one that the model was made with: data.tokenizer",
+                config.train.init_from);
   }
   TESON_TRY(found.tokenizer, std::move(tokenizer));
   return {};
@@ -130,13 +128,12 @@ Result<void> admit_library(const job::Config& config, const Pretrained& found) {
   const std::string why = console::printable(found.tokenizer->why_library());
   if (config.data.version == 1) {
     return fail(ErrorKind::invalid,
-                fmt::format("data.version = 1 needs a tokenizer that the built-in BPE can follow "
-                            "({}); leave the key out",
-                            why));
+                "data.version = 1 needs a tokenizer that the built-in BPE can follow "
+                "({}); leave the key out",
+                why);
   }
-  console::tell(fmt::format(
-      "tokenizer: the tokenizers library is used, since the built-in BPE does not fit ({})\n",
-      why));
+  console::tell(
+      "tokenizer: the tokenizers library is used, since the built-in BPE does not fit ({})\n", why);
   return {};
 }
 
@@ -157,9 +154,9 @@ Result<void> take_new_tokens(Draft& draft, std::size_t base_tokens) {
   vocabulary = std::max({vocabulary.value_or(0), rows, tokens});
   if (*vocabulary > rows) {
     console::tell(
-        fmt::format("model:  the embedding grows from {} to {} tokens; new rows start at the old "
-                    "ones' mean\n",
-                    rows, *vocabulary));
+        "model:  the embedding grows from {} to {} tokens; new rows start at the old "
+        "ones' mean\n",
+        rows, *vocabulary);
   }
   if (config.lora.rank > 0)
     console::tell("model:  for the new tokens, LoRA trains the embedding and the head in full\n");
@@ -179,9 +176,9 @@ Result<void> take_chat_template(Draft& draft) {
         text->substr(text->starts_with(data::byte_order_mark) ? data::byte_order_mark.size() : 0);
     if (source.empty() || valid_utf8_prefix(source) != source.size() || name.ends_with(".json")) {
       return fail(ErrorKind::invalid,
-                  fmt::format("data.chat_template: expected a Jinja template in UTF-8 in '{}', "
-                              "such as a model's chat_template.jinja",
-                              name));
+                  "data.chat_template: expected a Jinja template in UTF-8 in '{}', "
+                  "such as a model's chat_template.jinja",
+                  name);
     }
   }
   draft.pretrained.tokenizer_config = draft.pretrained.tokenizer_config.with_chat_template(source);

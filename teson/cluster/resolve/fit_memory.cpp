@@ -5,6 +5,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/ceil_div.h"
+#include "teson/base/counted.h"
 #include "teson/base/pages.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/launchers/slurm.h"
@@ -53,20 +55,19 @@ Result<void> fit_cpu_memory(job::Config& config, const DescribedModel& described
   config.train.recompute = plan::choose_recompute(config, placement, passes, near, most);
   const plan::Memory needed = plan::memory_of(config, placement, passes, near);
   if (static_cast<double>(needed.total()) > most) {
-    return fail(ErrorKind::invalid,
-                fmt::format("a worker needs {:.2f} GB of memory{}, and {}:\n{}{}"
-                            "With a smaller batch.sequences it needs less. To begin all the same, "
-                            "set train.memory_budget to more",
-                            1e-9 * static_cast<double>(needed.total()),
-                            config.train.recompute == job::Recompute::full
-                                ? " with train.recompute = \"full\""
-                                : "",
-                            limit, plan::to_text(needed),
-                            model.llama ? "" : plan::estimate_note(passes.of(config).source)));
+    return fail(
+        ErrorKind::invalid,
+        "a worker needs {:.2f} GB of memory{}, and {}:\n{}{}"
+        "With a smaller batch.sequences it needs less. To begin all the same, "
+        "set train.memory_budget to more",
+        1e-9 * static_cast<double>(needed.total()),
+        config.train.recompute == job::Recompute::full ? " with train.recompute = \"full\"" : "",
+        limit, plan::to_text(needed),
+        model.llama ? "" : plan::estimate_note(passes.of(config).source));
   }
   if (is_free && config.train.recompute == job::Recompute::full) {
-    console::tell(fmt::format("train.recompute = \"full\", so that a worker needs {:.2f} GB: {}\n",
-                              1e-9 * static_cast<double>(needed.total()), limit));
+    console::tell("train.recompute = \"full\", so that a worker needs {:.2f} GB: {}\n",
+                  1e-9 * static_cast<double>(needed.total()), limit);
   }
   return {};
 }
@@ -78,7 +79,7 @@ GpuCheck gpu_check(const job::Config& config, const HostsWanted& hosts, const st
   const bool trains_here =
       hosts.count == 0 || slurm_nodes() > 0 || std::getenv(pods_job_variable) != nullptr;
   const int nodes = std::max(hosts.count, 1);
-  const int per_node = trains_here ? (config.cluster.workers() + nodes - 1) / nodes : 1;
+  const int per_node = trains_here ? ceil_div(config.cluster.workers(), nodes) : 1;
   return {.capacity = hosts.from_here ? std::nullopt : gpu_bytes_per_worker(gpus, per_node),
           .product = plan::find_product(gpus),
           .is_resumed = is_resumed};
@@ -111,11 +112,9 @@ SizeCheck size_check(const Draft& draft, const job::Config& config) {
     auto fitted = fits(change.to, fewest, change.nodes);
     // In the first step, those who stay take over lanes from all over the lane tree.
     if (fitted && on_gpu && change.to > 1 && change.to < change.from)
-      fitted =
-          fits(change.from, change.to, (change.nodes * change.from + change.to - 1) / change.to);
+      fitted = fits(change.from, change.to, ceil_div(change.nodes * change.from, change.to));
     if (fitted) return {};
-    return fail(
-        fitted.error().in(fmt::format("with {} replica{}", change.to, change.to == 1 ? "" : "s")));
+    return fail(fitted.error().in(fmt::format("with {}", counted(change.to, "replica"))));
   };
 }
 

@@ -41,10 +41,8 @@ Result<std::string> fit_gpu_memory(job::Config& config, const DescribedModel& de
                                                    : "any known GPU";
     return fail(
         ErrorKind::invalid,
-        fmt::format(
-            "the job does not fit {}. {}{}{}{}To start anyway, set a larger train.memory_budget",
-            limit, plan::to_text(memory), plan::to_text(memory.device), notes,
-            plan::to_text(layout)));
+        "the job does not fit {}. {}{}{}{}To start anyway, set a larger train.memory_budget", limit,
+        plan::to_text(memory), plan::to_text(memory.device), notes, plan::to_text(layout));
   }
   if (!config.train.recompute && memory.recompute != job::Recompute::selective) {
     const std::string chosen = job::is_partial(memory.recompute)

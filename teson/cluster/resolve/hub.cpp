@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <cctype>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/base/contains.h"
@@ -47,8 +46,8 @@ void HubReference::settle(const std::string& name_before,
   if (name == name_before && !revision_before.empty()) {
     if (is_commit(revision)) return;
     if (!revision.empty())
-      console::tell(fmt::format("{}: the run keeps commit {}, wherever '{}' points now\n", key,
-                                revision_before, revision));
+      console::tell("{}: the run keeps commit {}, wherever '{}' points now\n", key, revision_before,
+                    revision);
     revision = revision_before;
   } else if (revision.empty()) {
     const std::string path = fs::absolute(name).string();

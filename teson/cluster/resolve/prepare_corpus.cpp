@@ -6,6 +6,7 @@
 #include <nlohmann/json.hpp>
 #include <unistd.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/url.h"
@@ -93,7 +94,7 @@ std::string frozen_head_warnings(const data::CorpusOptions& options,
   std::string text;
   for (const std::string& name : corpus.manifest().findings.stop_tokens) {
     const auto id = tokenizer.special(name);
-    if (!id || std::ranges::find(known, *id) != known.end()) continue;
+    if (!id || contains(known, *id)) continue;
     text += fmt::format(
         "warning: answers end with '{}', which is not an EOS token of the base model. If it was "
         "never trained, LoRA cannot learn it with a frozen head, and the model will not stop; set "

@@ -2,7 +2,6 @@
 #include <utility>
 #include <vector>
 
-#include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/base/file_exists.h"
@@ -120,15 +119,15 @@ Result<nlohmann::json> export_model(const job::Config& config, ExportRequest req
   // Hooks cannot split a model, so there is nothing to fall back on.
   if (const std::string key = job::model_parallel_key(config.cluster); !key.empty()) {
     return fail(ErrorKind::invalid,
-                fmt::format("{} splits the model's graph, but it has none: {}. Change that, or use "
-                            "cluster.shards",
-                            key, reason));
+                "{} splits the model's graph, but it has none: {}. Change that, or use "
+                "cluster.shards",
+                key, reason);
   }
   if (config.train.route != job::Route::compiler) return found;
   return fail(ErrorKind::invalid,
-              fmt::format("train.route is \"compiler\", but {}. Change that, or set train.route = "
-                          "\"hooks\", which rounds differently",
-                          reason));
+              "train.route is \"compiler\", but {}. Change that, or set train.route = "
+              "\"hooks\", which rounds differently",
+              reason);
 }
 
 Result<void> take_data_findings(job::Config& config, const nlohmann::json& found) {
@@ -139,16 +138,16 @@ Result<void> take_data_findings(job::Config& config, const nlohmann::json& found
   const auto before = std::exchange(config.data.dataset_size, size.get<std::int64_t>());
   if (!before || before == config.data.dataset_size) return {};
   return fail(ErrorKind::invalid,
-              fmt::format("data.dataset has {} training samples, but data.dataset_size is {}. A "
-                          "run's order depends on it: restore the data set, or start another run",
-                          *config.data.dataset_size, *before));
+              "data.dataset has {} training samples, but data.dataset_size is {}. A "
+              "run's order depends on it: restore the data set, or start another run",
+              *config.data.dataset_size, *before);
 }
 
 Result<void> take_route(job::Config& config, const nlohmann::json& found) {
   TESON_TRY(const auto model, weights::read_exported_model(job::model_dir(config)));
   config.train.route = model.route;
   if (model.route == job::Route::hooks) {
-    console::tell(fmt::format("route:  hooks, because {}\n", console::printable(model.reason)));
+    console::tell("route:  hooks, because {}\n", console::printable(model.reason));
     return {};
   }
   if (model.recomputes && !config.train.recompute) config.train.recompute = job::Recompute::full;
@@ -157,7 +156,7 @@ Result<void> take_route(job::Config& config, const nlohmann::json& found) {
   if (flops > 0 && !config.train.flops_per_token) config.train.flops_per_token = flops;
   console::tell("route:  compiler, because torch.export captures the whole forward pass\n");
   if (const auto checked = found.value("checked", ""); !checked.empty())
-    console::tell(fmt::format("check:  {}\n", checked));
+    console::tell("check:  {}\n", checked);
   return {};
 }
 

@@ -9,6 +9,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/base/url.h"
 #include "teson/cluster/installed_torch.h"
@@ -73,9 +74,8 @@ Result<void> make_absolute(job::Config& config) {
     if (!path->empty() && !is_url(*path)) *path = std::filesystem::absolute(*path).string();
     // The folder's config.toml must be readable again.
     if (path->size() <= path_bytes_max) continue;
-    return fail(ErrorKind::invalid,
-                fmt::format("{}: expected a path of at most {} bytes, found one of {}", key,
-                            path_bytes_max, path->size()));
+    return fail(ErrorKind::invalid, "{}: expected a path of at most {} bytes, found one of {}", key,
+                path_bytes_max, path->size());
   }
   return {};
 }
@@ -151,9 +151,9 @@ Result<void> choose_start(Draft& draft) {
   // Outside the run's folder they are not moved aside with it, and would be resumed from.
   if (options.start_anew && !config.checkpoint.dir.empty() && has_checkpoint(config)) {
     return fail(ErrorKind::invalid,
-                fmt::format("--start-anew does not move the checkpoints in '{}' (checkpoint.dir): "
-                            "move them away, or name another folder",
-                            config.checkpoint.dir));
+                "--start-anew does not move the checkpoints in '{}' (checkpoint.dir): "
+                "move them away, or name another folder",
+                config.checkpoint.dir);
   }
   draft.folder_options.start_anew = options.start_anew;
   if (const char* secret = std::getenv(secret_variable)) draft.folder_options.secret = secret;
@@ -201,7 +201,7 @@ Result<void> prepare_data(Draft& draft) {
   if (job::is_script(config)) {
     if (draft.hosts.container) return {};
     TESON_TRY(const auto python, model_python(config));
-    if (!is_checking()) console::tell(fmt::format("python: {}\n", python.string()));
+    if (!is_checking()) console::tell("python: {}\n", python.string());
     return {};
   }
   if (job::has_corpus(config)) {
@@ -249,19 +249,16 @@ Result<void> write_record(const job::Config& config) {
 void tell_run(const job::Config& config, const job::Config& before) {
   const job::ClusterSection& cluster = config.cluster;
   if (is_checking()) return;
-  if (config.script.torchrun) return console::tell(fmt::format("run:    '{}'\n", config.run.dir));
-  console::tell(
-      fmt::format("run:    '{}', {} replica{}{}\n", config.run.dir, cluster.replicas,
-                  cluster.replicas == 1 ? "" : "s",
-                  cluster.workers_per_lane() > 1 ? " of " + job::replica_text(cluster) : ""));
+  if (config.script.torchrun) return console::tell("run:    '{}'\n", config.run.dir);
+  console::tell("run:    '{}', {}{}\n", config.run.dir, counted(cluster.replicas, "replica"),
+                cluster.workers_per_lane() > 1 ? " of " + job::replica_text(cluster) : "");
   if (before.train.steps == config.train.steps || before.train.steps == job::steps_unknown ||
       job::is_script(config))
     return;
-  console::tell(fmt::format("length: {} steps instead of {}{}\n", config.train.steps,
-                            before.train.steps,
-                            job::steps_move_the_rate(config)
-                                ? "; from here on the learning rate is that of a run of this length"
-                                : ""));
+  console::tell("length: {} steps instead of {}{}\n", config.train.steps, before.train.steps,
+                job::steps_move_the_rate(config)
+                    ? "; from here on the learning rate is that of a run of this length"
+                    : "");
 }
 
 }  // namespace

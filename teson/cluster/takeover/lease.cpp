@@ -7,6 +7,7 @@
 #include <sys/stat.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/random.h"
 #include "teson/base/world.h"
 #include "teson/cluster/programs.h"
@@ -88,7 +89,7 @@ void Lease::renew() {
   if (is_renamed(file_, next, code)) {
     file_ = next;
     ++renewals_;
-  } else if (code == std::errc::no_such_file_or_directory && fs::exists(next.parent_path(), code)) {
+  } else if (code == std::errc::no_such_file_or_directory && file_exists(next.parent_path())) {
     // Without its folder the whole run has moved, which the controller reports.
     console::tell_message("another node has taken over the run while this one did not answer");
     exit_at_once(ExitStatus::failed);

@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/parse_number.h"
 #include "teson/base/url.h"
@@ -43,7 +44,7 @@ Result<void> replace_by_copy(const fs::path& file) {
     fs::rename(copy, file, code);
   }
   if (!code || code == std::errc::no_such_file_or_directory) return {};
-  return fail_errno(fmt::format("take over '{}'", file.string()), code.value());
+  return fail_errno("take over", file, code.value());
 }
 
 }  // namespace
@@ -56,7 +57,7 @@ std::string successor_command(const job::Config& config, const SessionOptions& o
   if (const auto python = model_python(config); python && !job::is_built_in(config))
     words.push_back("--set=model.python=" + python->string());
   std::vector<std::string> values = options.hosts.variables;
-  std::erase_if(values, [](const std::string& each) { return each.find('=') == each.npos; });
+  std::erase_if(values, [](const std::string& each) { return !contains(each, '='); });
   return fmt::format(R"(cd {}; exec env {} {} {} --listen "$1")", shell_word(fs::current_path()),
                      shell_command(values), shell_word(program_folder() / "teson"),
                      shell_command(words));
@@ -111,7 +112,7 @@ void release_orphaned_allocation(bool has_work_left) {
                                  state.error().message);
   // A requeue would revive a job that its user has cancelled, and one of salloc has no batch host.
   for (const char* const field : {"JobState=RUNNING", "BatchFlag=1"})
-    if (state->find(field) == std::string::npos) return;
+    if (!contains(*state, field)) return;
   if (!has_work_left || !ask_slurm({"scontrol", "requeue", job}))
     (void)ask_slurm({"scancel", "--state=RUNNING", job});
 }

@@ -95,7 +95,7 @@ class ProfileCollector::Files {
     write(ProfileTrace::closing(notes));
     std::error_code code;
     if (written_) std::filesystem::rename(partial(), paths_.profile_trace(), code);
-    if (code) written_ = fail_errno(fmt::format("rename '{}'", partial().string()), code.value());
+    if (code) written_ = fail_errno("rename", partial(), code.value());
     std::filesystem::remove(partial(), code);
     file_ = Fd();
     const auto tables = write_file_atomic(paths_.profile_tables(),
@@ -193,8 +193,8 @@ Result<job::StepRange> parse_step_range(std::string_view text) {
   if (first && last && *first >= 1 && *last >= *first && *last - *first < profile_steps_max)
     return job::StepRange{*first, *last};
   return fail(ErrorKind::invalid,
-              fmt::format("expected a step or up to {} steps, such as 50 or 50-54, found '{}'",
-                          profile_steps_max, text));
+              "expected a step or up to {} steps, such as 50 or 50-54, found '{}'",
+              profile_steps_max, text);
 }
 
 Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& wanted,
@@ -208,8 +208,8 @@ Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& want
   }
   if (range.first > steps) {
     return fail(ErrorKind::invalid,
-                fmt::format("--profile-steps: expected steps up to the run's last, {}, found {}",
-                            steps, range.first));
+                "--profile-steps: expected steps up to the run's last, {}, found {}", steps,
+                range.first);
   }
   range = {std::max(range.first, done + 1), std::min(range.last, steps)};
   return range.size() > 0 ? std::optional(range) : std::nullopt;

@@ -6,6 +6,8 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/append.h"
+#include "teson/base/counted.h"
 #include "teson/cluster/telemetry/profile_trace.h"
 #include "teson/console/terminal_text.h"
 
@@ -106,7 +108,7 @@ std::string ProfileSummary::share(std::int64_t ns) const {
 std::string ProfileSummary::parts_table() const {
   const bool has_range = workers_.size() > 1;
   Table rows = {{"part of the step", "ms", "share"}};
-  if (has_range) rows.back().insert(rows.back().end(), {"min ms", "max ms"});
+  if (has_range) append(rows.back(), {"min ms", "max ms"});
   for (const auto* entry : heaviest_first(parts_, &Sum::ns)) {
     const std::string& part = entry->first.front();
     rows.push_back({part, milliseconds(entry->second.ns), share(entry->second.ns)});
@@ -143,15 +145,14 @@ std::string ProfileSummary::workers_table(std::size_t rows_max) const {
 std::string ProfileSummary::operators_table(std::vector<std::string> heads, const Sums& sums,
                                             std::size_t rows_max) const {
   const std::size_t left = heads.size();
-  heads.insert(heads.end(), {"ms", "share", "forward ms", "backward ms", "calls"});
+  append(heads, {"ms", "share", "forward ms", "backward ms", "calls"});
   Table rows = {std::move(heads)};
   for (const auto* entry : heaviest_first(sums, &Sum::ns)) {
     if (rows.size() > rows_max) break;
     const Sum& sum = entry->second;
     auto& row = rows.emplace_back(entry->first);
-    row.insert(row.end(),
-               {milliseconds(sum.ns), share(sum.ns), milliseconds(sum.ns - sum.backward_ns),
-                milliseconds(sum.backward_ns), fmt::format("{:.0f}", per_step(sum.calls))});
+    append(row, {milliseconds(sum.ns), share(sum.ns), milliseconds(sum.ns - sum.backward_ns),
+                 milliseconds(sum.backward_ns), fmt::format("{:.0f}", per_step(sum.calls))});
   }
   return table_text(std::move(rows), left);
 }
@@ -172,9 +173,9 @@ std::string ProfileSummary::text(Length length) const {
   const std::size_t rows_max = length == Length::brief ? brief_rows_max : full_rows_max;
   const std::int64_t first = *steps_.begin(), last = *steps_.rbegin();
   std::string out = fmt::format(
-      "profile of {} on {} worker{}: {} ms per step. Figures are means per worker and step{}.\n",
+      "profile of {} on {}: {} ms per step. Figures are means per worker and step{}.\n",
       first == last ? fmt::format("step {}", first) : fmt::format("steps {} to {}", first, last),
-      workers_.size(), workers_.size() == 1 ? "" : "s", milliseconds(ns_),
+      counted(workers_.size(), "worker"), milliseconds(ns_),
       is_device_time_ ? ", timed by events on the GPU's compute stream" : "");
   out += parts_table() + workers_table(rows_max) + collectives_table();
   out += operators_table({"module"}, modules_, rows_max);

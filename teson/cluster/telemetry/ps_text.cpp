@@ -1,12 +1,12 @@
 #include "teson/cluster/telemetry/ps_text.h"
 
-#include <algorithm>
 #include <vector>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/actor/shape.h"
+#include "teson/base/contains.h"
 #include "teson/console/terminal_text.h"
 
 namespace teson::cluster {
@@ -90,7 +90,7 @@ void add_proc(std::string& out, const Json& mesh, const Json& proc) {
 std::vector<std::string> hosts_of(const Json& snapshot) {
   std::vector<std::string> names{text_of(snapshot.at("host"))};
   const auto add = [&](const std::string& name) {
-    if (std::find(names.begin(), names.end(), name) == names.end()) names.push_back(name);
+    if (!contains(names, name)) names.push_back(name);
   };
   for (const Json& host : snapshot.at("hosts"))
     add(text_of(host.at("name")));

@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/counted.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/job/size_event.h"
 #include "teson/report/progress.h"
@@ -72,8 +73,8 @@ Result<std::unique_ptr<RunJournal>> RunJournal::open(const job::RunPaths& paths,
       std::move(totals)));
   for (const auto& damaged : mended) {
     if (damaged->count == 0) continue;
-    journal->warning(fmt::format("{}; damaged lines ({}) were moved to '{}', and the run goes on",
-                                 damaged->first, damaged->count, damaged->kept.string()));
+    journal->warning("{}; damaged lines ({}) were moved to '{}', and the run goes on",
+                     damaged->first, damaged->count, damaged->kept.string());
   }
   return journal;
 }
@@ -240,15 +241,14 @@ void RunJournal::committed(const job::StepReport& report) {
   last_step_skipped_ = step.skipped;
   const bool had_diverged = std::exchange(has_diverged_, step.has_diverged());
   if (step.skipped) {
-    warning(fmt::format("step {}: the loss or the gradient is not finite; the step was skipped",
-                        step.step));
+    warning("step {}: the loss or the gradient is not finite; the step was skipped", step.step);
   } else if (has_diverged_ && !had_diverged && !recovery_policy(config_).owns_checkpoints) {
-    warning(fmt::format("step {}: the loss is not finite", step.step));
+    warning("step {}: the loss is not finite", step.step);
   } else if (has_diverged_ && !had_diverged) {
     warning(
-        fmt::format("step {}: the loss and the gradient are not finite. While that lasts, "
-                    "periodic checkpoints pause, so that --rewind finds a good one",
-                    step.step));
+        "step {}: the loss and the gradient are not finite. While that lasts, "
+        "periodic checkpoints pause, so that --rewind finds a good one",
+        step.step);
   }
   if (execution_class_ && !execution_class_->empty())
     write({.kind = EventKind::hardware,
@@ -335,7 +335,7 @@ void RunJournal::resized(int replicas) {
   summary_.resized(replicas);
   const std::int64_t step = summary_.has_steps() ? summary_.figures().steps : committed_before();
   write({.kind = EventKind::decision, .step = step, .cause = job::size_cause(replicas)});
-  console_.message(fmt::format("scaled to {} replica{}", replicas, replicas == 1 ? "" : "s"));
+  console_.message(fmt::format("scaled to {}", counted(replicas, "replica")));
 }
 
 void RunJournal::drained(const std::string& host, bool is_drained) {

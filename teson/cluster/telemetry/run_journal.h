@@ -115,6 +115,11 @@ class RunJournal {
   /// Output of a script's own ranks, which may end within a line.
   void pass_on(std::string_view text, int fd) { console_.pass_on(text, fd); }
   void warning(std::string_view text);
+  template <typename... Args>
+    requires(sizeof...(Args) > 0)
+  void warning(fmt::format_string<Args...> format, Args&&... args) {
+    warning(fmt::format(format, std::forward<Args>(args)...));
+  }
   /// Shows lines to people, without an event.
   void show(std::string_view lines);
   /// The lighthouse has refused a process of this run; as an event, since the run says why it ends.

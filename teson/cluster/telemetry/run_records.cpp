@@ -1,11 +1,11 @@
 #include "teson/cluster/telemetry/run_records.h"
 
-#include <algorithm>
 #include <array>
 #include <utility>
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/job/run_folder.h"
 
@@ -20,10 +20,10 @@ Result<void> move_records(const job::RunPaths& from, const std::filesystem::path
                               from.summary(), from.report()};
   std::error_code code;
   for (const std::filesystem::path& file : std::filesystem::directory_iterator(from.dir, code)) {
-    const bool is_record = std::ranges::find(records, file) != records.end() ||
-                           file.filename().string().starts_with("events.out.tfevents.");
+    const bool is_record =
+        contains(records, file) || file.filename().string().starts_with("events.out.tfevents.");
     if (is_record) std::filesystem::rename(file, to / file.filename(), code);
-    if (code) return fail_errno(fmt::format("move '{}'", file.string()), code.value());
+    if (code) return fail_errno("move", file, code.value());
   }
   return {};
 }

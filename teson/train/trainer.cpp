@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
+#include "teson/base/contains.h"
 #include "teson/base/hash.h"
 #include "teson/base/log.h"
 #include "teson/quorum/deal.h"
@@ -265,15 +266,15 @@ void Trainer::place_sums() {
 }
 
 bool Trainer::reduces_in_place() const {
-  return replica_.arrays().on_device() && (pool_.placement().reduces_in_place ||
-                                           std::ranges::count(gradients_.offloaded(), true) > 0);
+  return replica_.arrays().on_device() &&
+         (pool_.placement().reduces_in_place || contains(gradients_.offloaded(), true));
 }
 
 // The ranks of a group compute their waves together, so all repeat what one of them has lost.
 Result<void> Trainer::forget_lost_lanes() {
   if (!replica_.arrays().on_device()) return {};
   TESON_TRY(const auto lost, group().all_gather(reducer_.take_lanes_lost() ? 1 : 0));
-  if (std::ranges::count(lost, 1) > 0) gradients_.clear();
+  if (contains(lost, 1)) gradients_.clear();
   return {};
 }
 

@@ -7,9 +7,8 @@
 #include <limits>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/base/check.h"
+#include "teson/base/contains.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/profile/scope.h"
 #include "teson/train/optim/adamw.h"
@@ -27,9 +26,8 @@ bool is_bias_or_norm(std::string name) {
   for (char& letter : name)
     letter = static_cast<char>(std::tolower(static_cast<unsigned char>(letter)));
   name = "." + name + ".";
-  return std::ranges::any_of(
-      std::array{"bias", "layernorm", "rmsnorm", ".norm.", "_norm."},
-      [&](const char* part) { return name.find(part) != std::string::npos; });
+  return std::ranges::any_of(std::array{"bias", "layernorm", "rmsnorm", ".norm.", "_norm."},
+                             [&](const char* part) { return contains(name, part); });
 }
 
 }  // namespace
@@ -62,9 +60,9 @@ Result<std::vector<UpdateRule>> update_rules(const job::OptimizerSection& optimi
   for (std::size_t i = 0; i < groups.size(); ++i) {
     if (matched[i]) continue;
     return fail(ErrorKind::invalid,
-                fmt::format("optimizer.groups: \"{}\" fits no parameter that is left to it; the "
-                            "first parameter is {}",
-                            groups[i].pattern, layout.entries.front().name));
+                "optimizer.groups: \"{}\" fits no parameter that is left to it; the "
+                "first parameter is {}",
+                groups[i].pattern, layout.entries.front().name);
   }
   return rules;
 }

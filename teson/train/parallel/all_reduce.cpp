@@ -6,6 +6,7 @@
 #include <numeric>
 #include <utility>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/check.h"
 #include "teson/base/thread.h"
 #include "teson/profile/scope.h"
@@ -178,7 +179,7 @@ Result<void> DeviceAllReduce::run_stage(std::size_t index, const std::vector<flo
   }
   const Stage& stage = stages_[index];
   const std::size_t unit = stage.adders * slice_alignment;
-  const std::size_t slice_elements = (sum.size() + unit - 1) / unit * slice_alignment;
+  const std::size_t slice_elements = ceil_div(sum.size(), unit) * slice_alignment;
   const auto slice = [&](float* whole, std::size_t member) {
     const std::size_t first = std::min(member * slice_elements, sum.size());
     return std::span(whole + first, std::min(slice_elements, sum.size() - first));

@@ -2,12 +2,13 @@
 
 #include <utility>
 
+#include "teson/base/ceil_div.h"
+
 namespace teson::train {
 
 HostAllReduce::HostAllReduce(comm::Communicator& communicator, comm::ReduceParts parts,
                              std::size_t late)
-    : communicator_(communicator),
-      tiles_((parts.elements + parts.tile_elements - 1) / parts.tile_elements) {
+    : communicator_(communicator), tiles_(ceil_div(parts.elements, parts.tile_elements)) {
   const std::size_t early_tiles = late / parts.tile_elements;
   for (std::size_t i = 0; i <= early_tiles; ++i)
     cuts_.push_back((early_tiles - i) * parts.tile_elements);

@@ -4,6 +4,7 @@
 #include <utility>
 #include <vector>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/check.h"
 
 namespace teson::train {
@@ -80,7 +81,7 @@ class Peers {
 
   std::size_t piece_size(const RootedArray& array) const {
     const std::size_t unit = rooted_alignment * static_cast<std::size_t>(members_);
-    return (array.data.size() + unit - 1) / unit * rooted_alignment;
+    return ceil_div(array.data.size(), unit) * rooted_alignment;
   }
 
   std::span<float> piece(const RootedArray& array, int rank) const {
@@ -126,7 +127,7 @@ Result<void> reduce(Transport& transport, Arrays& arrays, const ShardMesh& mesh,
       const std::size_t count = std::min(rest.size(), room * unit);
       batch.push_back({rest.first(count), root});
       rest = rest.subspan(count);
-      room -= (count + unit - 1) / unit;
+      room -= ceil_div(count, unit);
       if (room > 0) continue;
       TESON_TRY_VOID(reduce_at_once(transport, arrays, mesh, batch, scratch.data()));
       batch.clear();

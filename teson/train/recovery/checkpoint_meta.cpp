@@ -27,8 +27,8 @@ Result<void> read_counters(const checkpoint::Reader& checkpoint, TrainingState& 
   const checkpoint::Meta& meta = checkpoint.meta();
   const auto chain = parse_hash(meta.chain_hash);
   if (!chain) {
-    return fail(ErrorKind::invalid, fmt::format("'{}' has the chain hash '{}', expected 16 digits",
-                                                checkpoint.path().string(), meta.chain_hash));
+    return fail(ErrorKind::invalid, "'{}' has the chain hash '{}', expected 16 digits",
+                checkpoint.path().string(), meta.chain_hash);
   }
   state.step = static_cast<std::int64_t>(meta.step);
   state.chain = *chain;
@@ -43,8 +43,7 @@ Result<std::int64_t> counter_of(const checkpoint::Reader& checkpoint, const char
   const auto& counters = checkpoint.meta().counters;
   const auto found = counters.find(name);
   if (found != counters.end()) return found->second;
-  return fail(ErrorKind::invalid,
-              fmt::format("'{}' has no counter {}", checkpoint.path().string(), name));
+  return fail(ErrorKind::invalid, "'{}' has no counter {}", checkpoint.path().string(), name);
 }
 
 Result<void> check_same_run(const checkpoint::Reader& checkpoint, const job::Config& config) {
@@ -60,9 +59,9 @@ Result<void> check_same_run(const checkpoint::Reader& checkpoint, const job::Con
                         checkpoint.meta().step)
           : "";
   return fail(ErrorKind::invalid,
-              fmt::format("{} is of another run: {} is {} there and {} here; name another "
-                          "checkpoint.dir or another run folder{}",
-                          name, first.key, first.left, first.right, rewind));
+              "{} is of another run: {} is {} there and {} here; name another "
+              "checkpoint.dir or another run folder{}",
+              name, first.key, first.left, first.right, rewind);
 }
 
 }  // namespace teson::train

@@ -9,6 +9,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/train/recovery/follower.h"
 #include "teson/train/recovery/member_addresses.h"
 #include "teson/train/recovery/state_transfer.h"
@@ -123,7 +124,7 @@ Result<void> Joiner::level(const Column& column, const quorum::StartOrder& order
   }
   const auto needs = gather_values(*column.communicator, needs_transfer);
   TESON_TRY_VOID(replica_.group().agree(needs ? Result<void>() : Failure(needs.error())));
-  if (std::ranges::count(*needs, 1) == 0) return order.learner ? finish(record) : Result<void>();
+  if (!contains(*needs, 1)) return order.learner ? finish(record) : Result<void>();
   follower_.reset();
   return replica_.group().agree(transfer_state(column, donors, learners, replica_.arrays(),
                                                replica_.state(),

@@ -6,6 +6,7 @@
 
 #include <fmt/ranges.h>
 
+#include "teson/base/append.h"
 #include "teson/base/lines.h"
 #include "teson/quorum/record.h"
 
@@ -15,7 +16,7 @@ namespace teson::train {
 
 inline std::string join_addresses(std::vector<std::string> addresses,
                                   const std::vector<std::string>& donors = {}) {
-  addresses.insert(addresses.end(), donors.begin(), donors.end());
+  append(addresses, donors);
   return fmt::format("{}", fmt::join(addresses, "\n"));
 }
 

@@ -1,7 +1,6 @@
 #include "teson/train/recovery/open_column.h"
 
 #include <chrono>
-#include <memory>
 #include <utility>
 
 namespace teson::train {

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <array>
 #include <iterator>
-#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -106,9 +105,9 @@ Result<void> check_same_model(const Replica& replica, const checkpoint::Reader& 
   const auto i = static_cast<std::size_t>(std::ranges::mismatch(theirs, ours).in1 - theirs.begin());
   const auto name = [i](const auto& list) { return i < list.size() ? list[i].name : "none"; };
   return fail(ErrorKind::invalid,
-              fmt::format("'{}' is of another model: parameter {} is {} there and {} here, or of "
-                          "another shape",
-                          checkpoint.path().string(), i, name(theirs), name(ours)));
+              "'{}' is of another model: parameter {} is {} there and {} here, or of "
+              "another shape",
+              checkpoint.path().string(), i, name(theirs), name(ours));
 }
 
 Result<void> read_arrays(Replica& replica, const checkpoint::Reader& checkpoint) {
@@ -143,16 +142,16 @@ Result<void> load_checkpoint(Replica& replica, const checkpoint::Reader& checkpo
   TESON_TRY_VOID(check_same_model(replica, checkpoint));
   const auto expected = checkpoint_meta(replica);
   if (meta.tokenizer_hash != expected.tokenizer_hash) {
-    return fail(ErrorKind::invalid, fmt::format("'{}' was trained with another tokenizer; give its "
-                                                "corpus, or begin in a new run folder",
-                                                checkpoint.path().string()));
+    return fail(ErrorKind::invalid,
+                "'{}' was trained with another tokenizer; give its "
+                "corpus, or begin in a new run folder",
+                checkpoint.path().string());
   }
   if (!meta.corpus_hash.empty() && meta.corpus_hash != expected.corpus_hash) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("'{}' was trained on other tokens than '{}' holds: the text has changed "
-                    "since. Bring back the text, or begin in a new run folder",
-                    checkpoint.path().string(), replica.samples().corpus()->folder().string()));
+    return fail(ErrorKind::invalid,
+                "'{}' was trained on other tokens than '{}' holds: the text has changed "
+                "since. Bring back the text, or begin in a new run folder",
+                checkpoint.path().string(), replica.samples().corpus()->folder().string());
   }
   TESON_TRY_VOID(read_arrays(replica, checkpoint));
   return read_counters(checkpoint, replica.state());
@@ -168,11 +167,10 @@ Result<void> begin_with(Replica& replica, const checkpoint::Reader& checkpoint) 
             update_rules(replica.config().optimizer, replica.engine().whole_layout()));
   for (std::size_t entry = 0; entry < rules.size(); ++entry) {
     if (rules[entry].method == ours[entry].method) continue;
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("train.init_optimizer: {} was trained with another optimizer.method, or "
-                    "others in optimizer.groups",
-                    name));
+    return fail(ErrorKind::invalid,
+                "train.init_optimizer: {} was trained with another optimizer.method, or "
+                "others in optimizer.groups",
+                name);
   }
   TESON_TRY_VOID(read_arrays(replica, checkpoint));
   TESON_TRY(replica.state().updates, counter_of(checkpoint, "updates"));

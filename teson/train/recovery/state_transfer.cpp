@@ -4,8 +4,7 @@
 #include <deque>
 #include <utility>
 
-#include <fmt/format.h>
-
+#include "teson/base/ceil_div.h"
 #include "teson/base/check.h"
 #include "teson/base/random.h"
 
@@ -29,7 +28,7 @@ struct Header {
 };
 
 std::span<float> share_of(std::span<float> array, std::size_t donor, std::size_t donors) {
-  const std::size_t blocks = (array.size() + share_alignment - 1) / share_alignment;
+  const std::size_t blocks = ceil_div(array.size(), share_alignment);
   const std::size_t first = std::min(array.size(), blocks * donor / donors * share_alignment);
   const std::size_t last = std::min(array.size(), blocks * (donor + 1) / donors * share_alignment);
   return array.subspan(first, last - first);
@@ -156,15 +155,14 @@ Result<void> receive_shares(const Column& column, const std::vector<int>& donors
   for (std::size_t donor = 0; donor < donors.size(); ++donor) {
     const StateCounters& other = headers[donor].counters;
     if (other.step != first.step || other.chain != first.chain) {
-      return fail(
-          ErrorKind::failed,
-          fmt::format("donors differ: rank {} is at step {} (chain {:016x}), rank {} at "
-                      "step {} (chain {:016x})",
-                      donors[0], first.step, first.chain, donors[donor], other.step, other.chain));
+      return fail(ErrorKind::failed,
+                  "donors differ: rank {} is at step {} (chain {:016x}), rank {} at "
+                  "step {} (chain {:016x})",
+                  donors[0], first.step, first.chain, donors[donor], other.step, other.chain);
     }
     if (digest_pieces(arrays, pieces[donor], on_progress) != headers[donor].digest) {
-      return fail(ErrorKind::failed,
-                  fmt::format("the state from rank {} was damaged on the way", donors[donor]));
+      return fail(ErrorKind::failed, "the state from rank {} was damaged on the way",
+                  donors[donor]);
     }
   }
   static_cast<StateCounters&>(state) = first;
@@ -177,7 +175,7 @@ Result<void> transfer_state(const Column& column, const std::vector<int>& donors
                             const std::vector<int>& learners, Arrays& arrays, TrainingState& state,
                             const std::function<void()>& on_progress) {
   TESON_CHECK(!donors.empty());
-  const auto donor = std::find(donors.begin(), donors.end(), column.communicator->rank());
+  const auto donor = std::ranges::find(donors, column.communicator->rank());
   if (donor == donors.end()) return receive_shares(column, donors, state, arrays, on_progress);
   return send_shares(column, static_cast<std::size_t>(donor - donors.begin()), donors.size(),
                      learners, state, arrays, on_progress);

@@ -103,13 +103,11 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
   while (!own.empty() || !leaders.empty()) {
     const std::string_view line = take_line(own), other = take_line(leaders);
     if (line == other) continue;
-    return fail(
-        ErrorKind::invalid,
-        fmt::format(
-            "it has repeated step {}, and differs from the leader in {}. The "
-            "script probably has state that a restart loses (docs/concepts/launch_state.md). "
-            "If it has none, this host or the leader's may be miscomputing",
-            step, split_claim(line.empty() ? other : line).first));
+    return fail(ErrorKind::invalid,
+                "it has repeated step {}, and differs from the leader in {}. The "
+                "script probably has state that a restart loses (docs/concepts/launch_state.md). "
+                "If it has none, this host or the leader's may be miscomputing",
+                step, split_claim(line.empty() ? other : line).first);
   }
   return {};
 }

@@ -1,7 +1,6 @@
 #include "teson/train/script/feed.h"
 
 #include <algorithm>
-#include <memory>
 #include <utility>
 
 #include "teson/base/hash.h"

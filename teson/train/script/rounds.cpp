@@ -111,9 +111,9 @@ Result<Values> Rounds::map(ItemValues& known) {
   if (const RoundLog::Entry* const logged = log_.next()) {
     if (logged->claims != claims_digest(round)) {
       return fail(ErrorKind::invalid,
-                  fmt::format("the workers have diverged: the others have made another call, or "
-                              "passed other items, where this one is at {}",
-                              call_of(round)));
+                  "the workers have diverged: the others have made another call, or "
+                  "passed other items, where this one is at {}",
+                  call_of(round));
     }
     log_.skip();
     return logged->values;

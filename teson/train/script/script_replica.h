@@ -8,6 +8,7 @@
 #include <span>
 #include <string>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/clock.h"
 #include "teson/train/participant.h"
 #include "teson/train/recovery/membership.h"
@@ -42,7 +43,7 @@ class ScriptReplica final : public Participant {
   int lanes() const;
   std::size_t first_item(int lane) const;
   /// A replica computes the lanes of a wave together, one on each rank.
-  int waves() const { return (lanes() + group_.size() - 1) / group_.size(); }
+  int waves() const { return ceil_div(lanes(), group_.size()); }
   GradientBuffer buffer() const { return {arrays_, round_->elements, 0}; }
   LaneMemory* lane_memory() const { return script_.lane_memory(); }
 

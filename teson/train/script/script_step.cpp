@@ -3,9 +3,8 @@
 #include <algorithm>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/base/check.h"
+#include "teson/base/contains.h"
 #include "teson/base/hash.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/script/device_overlap.h"
@@ -152,7 +151,7 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
     if (overlaps && !replica_.arrays().on_device()) {
       TESON_TRY(item.listener,
                 reducer_->overlap(holders_.column(), holders_.epoch(), gradients_, wave));
-    } else if (overlaps && std::ranges::count(gradients_.offloaded(), true) == 0) {
+    } else if (overlaps && !contains(gradients_.offloaded(), true)) {
       item.listener = &on_device.emplace(*holders_.column().transport,
                                          [=, this] { return overlap_on_device(wave); });
     }

@@ -12,6 +12,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/host_name.h"
 #include "teson/base/pages.h"
 #include "teson/base/random.h"
@@ -60,7 +61,7 @@ Result<Fd> open_group_memory(const Group& group, std::size_t bytes) {
   TESON_TRY(place, group.from_leader<Place>(place));
   Fd file = open_place(place);
   TESON_TRY(const auto found, group.all_gather(static_cast<std::uint8_t>(file ? 1 : 0)));
-  if (std::ranges::count(found, 0) > 0) file.reset();
+  if (contains(found, 0)) file.reset();
   return file;
 }
 

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
 
@@ -9,7 +10,7 @@ namespace teson::train {
 
 void publish(const Model& model, std::int64_t begin, std::int64_t end, const ParallelFor& threads) {
   if (model.dtypes().trained != job::Compute::bf16) return;
-  threads((end - begin + flat_block - 1) / flat_block, [&](std::int64_t first, std::int64_t last) {
+  threads(ceil_div(end - begin, flat_block), [&](std::int64_t first, std::int64_t last) {
     model.publish(begin + first * flat_block, std::min(end, begin + last * flat_block));
   });
 }

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <limits>
 
+#include "teson/base/ceil_div.h"
+
 namespace teson::train {
 namespace {
 
@@ -12,8 +14,7 @@ constexpr auto padded_scalars = static_cast<std::size_t>(flat_alignment);
 }  // namespace
 
 std::size_t GradientBuffer::elements() const {
-  return shard_elements_ +
-         (1 + (uses_ + routing_ + padded_scalars - 1) / padded_scalars) * padded_scalars;
+  return shard_elements_ + (1 + ceil_div(uses_ + routing_, padded_scalars)) * padded_scalars;
 }
 
 Totals GradientBuffer::read_totals(const float* buffer) const {

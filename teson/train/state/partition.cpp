@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/check.h"
 
 namespace teson::train {
@@ -60,8 +61,8 @@ std::vector<std::size_t> Partition::block_cuts() const {
   std::vector<std::size_t> cuts{0};
   for (std::size_t i = 0; i < placements_.size(); ++i) {
     cuts.resize(static_cast<std::size_t>(stage_of(i)) + 2, cuts.back());
-    cuts.back() += static_cast<std::size_t>((whole_.entries[i].elements / parts_ + flat_block - 1) /
-                                            flat_block);
+    cuts.back() +=
+        static_cast<std::size_t>(ceil_div(whole_.entries[i].elements / parts_, flat_block));
   }
   return cuts;
 }

@@ -4,6 +4,7 @@
 #include <numeric>
 #include <utility>
 
+#include "teson/base/append.h"
 #include "teson/base/hash.h"
 #include "teson/train/state/routing.h"
 
@@ -91,7 +92,7 @@ std::uint64_t ShardedState::digest(bool whole) const {
     digests.resize(digests.size() + blocks.size());
     arrays().digest(blocks, std::span(digests).last(blocks.size()));
   }
-  digests.insert(digests.end(), training_.missed_updates.begin(), training_.missed_updates.end());
+  append(digests, training_.missed_updates);
   return hash64(std::as_bytes(std::span(digests)));
 }
 
@@ -135,8 +136,7 @@ Result<void> ShardedState::visit_whole(std::size_t entry, const ParameterStore::
     std::vector<float>& own = slices[slice.part];
     TESON_TRY_VOID(store_.visit(layout().entries[entry - partition()->first_entry()],
                                 [&](std::span<const float> values) {
-                                  if (group().leads())
-                                    own.insert(own.end(), values.begin(), values.end());
+                                  if (group().leads()) append(own, values);
                                 }));
     if (!own.empty() && !mesh_.all().leads())
       return mesh_.all().ranks().send(std::as_bytes(std::span(own)), 0, tag).wait();

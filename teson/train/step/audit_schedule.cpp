@@ -4,6 +4,7 @@
 #include <cmath>
 #include <iterator>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/random.h"
 
 namespace teson::train {
@@ -11,7 +12,7 @@ namespace teson::train {
 std::int64_t audit_interval(double cost, const quorum::EpochRecord& epoch) {
   // A missing replica makes steps longer only for a while, and in elastic mode not at all.
   const auto replicas = std::max<std::int64_t>(epoch.replicas_expected, std::ssize(epoch.members));
-  const std::int64_t waves = (epoch.lanes_total + replicas - 1) / replicas;
+  const std::int64_t waves = ceil_div(epoch.lanes_total, replicas);
   constexpr double longer_than_any_run = 1e15;
   return static_cast<std::int64_t>(
       std::min(std::ceil(1 / (cost * static_cast<double>(waves))), longer_than_any_run));

@@ -1,11 +1,8 @@
 #include "teson/train/step/auditor.h"
 
 #include <algorithm>
-#include <functional>
 #include <span>
 #include <utility>
-
-#include <fmt/format.h>
 
 #include "teson/base/clock.h"
 #include "teson/base/hash.h"

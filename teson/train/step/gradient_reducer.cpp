@@ -4,6 +4,7 @@
 #include <bit>
 #include <utility>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/plan/device_buffers.h"
@@ -20,7 +21,7 @@ GradientReducer::GradientReducer(const Participant& replica, Membership& members
       options_(options),
       tile_elements_(std::clamp(std::bit_floor(options_.elements / tiles_min),
                                 static_cast<std::size_t>(flat_alignment), tile_elements_max)),
-      tile_digests_((options_.elements + tile_elements_ - 1) / tile_elements_) {}
+      tile_digests_(ceil_div(options_.elements, tile_elements_)) {}
 
 bool GradientReducer::is_final(const quorum::EpochRecord& epoch) const {
   const auto finals = quorum::finals_by_member(epoch, step(), tile_digests_.size());

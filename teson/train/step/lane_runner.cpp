@@ -6,6 +6,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/append.h"
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
 #include "teson/train/state/routing.h"
@@ -42,8 +43,8 @@ Result<std::vector<std::uint64_t>> LaneRunner::digests_of(const data::Batch& bat
                 "the first pass: " + loss.error().message);
   }
   if (!std::isfinite(*loss)) {
-    return fail(ErrorKind::invalid,
-                fmt::format("the loss of a first pass is {}, expected a finite number", *loss));
+    return fail(ErrorKind::invalid, "the loss of a first pass is {}, expected a finite number",
+                *loss);
   }
   digests.at(0) = hash64(std::as_bytes(std::span(&*loss, 1)));
   return digests;
@@ -72,10 +73,9 @@ Result<LaneRunner::Trial> LaneRunner::trial(Duration known) const {
       static_cast<std::size_t>(std::ranges::mismatch(first, second).in1 - first.begin());
   return fail(
       ErrorKind::invalid,
-      fmt::format("two passes with the same weights and tokens differ in {}: the model is "
-                  "nondeterministic, so a step could not be repeated after a failure",
-                  index == 0 ? "their loss"
-                             : "the gradient of " + state_.layout().entries[index - 1].name));
+      "two passes with the same weights and tokens differ in {}: the model is "
+      "nondeterministic, so a step could not be repeated after a failure",
+      index == 0 ? "their loss" : "the gradient of " + state_.layout().entries[index - 1].name);
 }
 
 // 1F1B (Narayanan et al., 2021): a stage's forward passes are as many microbatches ahead of its
@@ -131,7 +131,7 @@ Result<LaneRunner::Wave> LaneRunner::compute(int wave, float* shard,
       uses[i] += static_cast<float>(result.used[i]);
     for (std::size_t i = 0; i < routing.size(); ++i)
       routing[i] += result.routing[i];
-    ids.insert(ids.end(), batch.samples.begin(), batch.samples.end());
+    append(ids, batch.samples);
     on_progress();
   };
   TESON_TRY_VOID(run(state_.training().step, wave, shard, count, listener));

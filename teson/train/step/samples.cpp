@@ -1,5 +1,6 @@
 #include "teson/train/step/samples.h"
 
+#include "teson/base/append.h"
 #include "teson/base/random.h"
 #include "teson/data/job_data.h"
 
@@ -83,7 +84,7 @@ std::vector<data::SampleId> Samples::of_lane(std::int64_t step, int lane) const 
   std::vector<data::SampleId> all;
   for (int microbatch = 0; microbatch < batch_.microbatches; ++microbatch) {
     const auto some = ids(step, lane, microbatch);
-    all.insert(all.end(), some.begin(), some.end());
+    append(all, some);
   }
   return all;
 }

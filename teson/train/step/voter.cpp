@@ -87,15 +87,14 @@ Result<Voter::Decided> Voter::decide(const Epoch& epoch, const std::vector<quoru
   TESON_TRY_VOID(expect_equal_states(epoch, result));
   if (!result.unanimous()) {
     report_mismatch(epoch, result.mismatched);
-    return fail(ErrorKind::aborted, fmt::format("the votes on step {} differ", step));
+    return fail(ErrorKind::aborted, "the votes on step {} differ", step);
   }
   const auto off_plan =
       ballot.planned.empty() ? std::vector<int>() : quorum::ranks_off_plan(votes, ballot.planned);
   if (!off_plan.empty()) {
     report_mismatch(epoch, off_plan);
-    return fail(ErrorKind::aborted,
-                fmt::format("ranks {} computed other samples than step {} is made of",
-                            fmt::join(off_plan, ", "), step));
+    return fail(ErrorKind::aborted, "ranks {} computed other samples than step {} is made of",
+                fmt::join(off_plan, ", "), step);
   }
   if (follows_checkpoint()) verified_step_ = step - 1;
   // All leaders come to the same lanes; one of them reports the stragglers.
@@ -134,7 +133,7 @@ Result<void> Voter::expect_equal_states(const Epoch& epoch,
       difference.replicas.push_back(epoch.members[static_cast<std::size_t>(rank)].id.replica);
   }
   if (options_.events.states_differ) options_.events.states_differ(difference);
-  return fail(ErrorKind::aborted, fmt::format("the states before step {} differ", step));
+  return fail(ErrorKind::aborted, "the states before step {} differ", step);
 }
 
 Result<void> Voter::compare_last_states(comm::Communicator& column, const Epoch& epoch) {

@@ -4,13 +4,13 @@
 #include <cmath>
 #include <functional>
 #include <numeric>
-#include <span>
 #include <utility>
 #include <vector>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "teson/base/append.h"
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/data/origins.h"
@@ -133,7 +133,7 @@ class StepExplainer {
     while (losses.size() < count) {
       TESON_TRY(const auto batch, batch_at(std::min(losses.size() + shard, count - 1)));
       TESON_TRY(const auto some, pass({batch}));
-      losses.insert(losses.end(), some.begin(), some.end());
+      append(losses, some);
     }
     losses.resize(count);
     return losses;

@@ -46,15 +46,14 @@ class Uses {
  private:
   bool is_bucketed_parameter(ValueId value) const {
     const Storage& storage = graph_.storage_of(value);
-    const auto width = static_cast<std::int64_t>(c10::elementSize(graph_.at(value).dtype));
+    const auto width = element_bytes(graph_.at(value).dtype);
     return storage.place == Place::parameter && storage.position / width < cuts_.back();
   }
 
   BucketUses& bucket_of(ValueId value) {
     const Storage& storage = graph_.storage_of(value);
-    const auto width = storage.place == Place::gradient
-                           ? std::int64_t{sizeof(float)}
-                           : static_cast<std::int64_t>(c10::elementSize(graph_.at(value).dtype));
+    const auto width = storage.place == Place::gradient ? std::int64_t{sizeof(float)}
+                                                        : element_bytes(graph_.at(value).dtype);
     const auto after = std::upper_bound(cuts_.begin(), cuts_.end(), storage.position / width);
     TESON_CHECK(after != cuts_.begin() && after != cuts_.end(), storage.name);
     return buckets_[static_cast<std::size_t>(after - cuts_.begin()) - 1];
@@ -83,8 +82,7 @@ class Uses {
     if (node.name() != "aten::embedding" || value != node.arguments[0].values[0]) return false;
     const Value &table = graph_.at(value), &rows = graph_.at(node.arguments[1].values[0]);
     return table.offset == 0 && table.contiguous() &&
-           graph_.storage_of(value).position ==
-               begin * static_cast<std::int64_t>(c10::elementSize(table.dtype)) &&
+           graph_.storage_of(value).position == begin * element_bytes(table.dtype) &&
            rows.dtype == at::kLong &&
            graph_.storage_of(node.arguments[1].values[0]).place != Place::input;
   }

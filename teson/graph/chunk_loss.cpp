@@ -11,6 +11,7 @@
 
 #include <ATen/core/Reduction.h>
 
+#include "teson/base/append.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
@@ -169,7 +170,7 @@ class Head {
       if (index(maker) == members_.front() || node(index(maker)).random) return false;
       if (index(maker) > loss_) moved_up_.insert(index(maker));
       for (const Argument& argument : node(index(maker)).arguments)
-        open.insert(open.end(), argument.values.begin(), argument.values.end());
+        append(open, argument.values);
     }
     return true;
   }

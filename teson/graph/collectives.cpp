@@ -8,6 +8,7 @@
 
 #include "teson/graph/buckets.h"
 #include "teson/graph/gpu/write_gradients.h"
+#include "teson/graph/internal/index.h"
 #include "teson/graph/memory_plan.h"
 #include "teson/plan/bucket_schedule.h"
 
@@ -33,7 +34,7 @@ class CollectiveSchedule {
       to_gather_.push_back(event.bucket);
     }
     for (const Value& value : graph.values) {
-      const Place place = graph.storages[static_cast<std::size_t>(value.storage)].place;
+      const Place place = graph.storages[index(value.storage)].place;
       if (place == Place::parameter && !weight_type_) weight_type_ = value.dtype;
       has_gradients_ = has_gradients_ || place == Place::gradient;
     }
@@ -91,7 +92,7 @@ class CollectiveSchedule {
     const at::ScalarType dtype = is_gradient ? gradient_types_[bucket] : weight_type_.value();
     if (is_gradient && dtype == at::kBFloat16)
       return graph_.add_value({sharding_.elements(bucket)}, dtype);
-    const auto width = static_cast<std::int64_t>(c10::elementSize(dtype));
+    const auto width = element_bytes(dtype);
     const std::int64_t padding = sharding_.cuts[bucket] % (gpu_alignment / width);
     const ValueId value = graph_.add_value({padding + sharding_.elements(bucket)}, dtype);
     graph_.values.back().sizes = {sharding_.elements(bucket)};

@@ -23,7 +23,7 @@ std::vector<std::vector<std::size_t>> needs(const Graph& graph) {
     const Node& node = graph.nodes[i];
     const auto here = static_cast<std::int32_t>(i);
     const auto need = [&](std::int32_t other) {
-      if (other >= 0 && other != here) before[i].push_back(static_cast<std::size_t>(other));
+      if (other >= 0 && other != here) before[i].push_back(index(other));
     };
     for (const ValueId value : operands_of(node))
       need(made_by[index(value)]);
@@ -91,8 +91,7 @@ ValueId Graph::add_value(std::vector<std::int64_t> sizes, at::ScalarType dtype) 
     elements *= value.sizes[i];
   }
   value.storage = static_cast<std::int32_t>(storages.size());
-  storages.push_back({.place = Place::plan,
-                      .bytes = elements * static_cast<std::int64_t>(c10::elementSize(dtype))});
+  storages.push_back({.place = Place::plan, .bytes = elements * element_bytes(dtype)});
   values.push_back(std::move(value));
   return static_cast<ValueId>(values.size() - 1);
 }

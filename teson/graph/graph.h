@@ -43,6 +43,11 @@ struct Storage {
   at::Tensor constant;        ///< of a constant: the tensor itself, kept alive by this
 };
 
+/// How many bytes an element of this type has.
+inline std::int64_t element_bytes(at::ScalarType dtype) {
+  return static_cast<std::int64_t>(c10::elementSize(dtype));
+}
+
 /// A tensor without its contents. Sizes, strides and offset are in elements.
 struct Value {
   std::vector<std::int64_t> sizes, strides;

@@ -104,9 +104,7 @@ MemoryPlan pack_offline(std::vector<Allocation> allocations, MemoryPlan best) {
 std::vector<Lifetime> lifetimes(const Graph& graph) {
   std::vector<Lifetime> lives(graph.storages.size());
   std::vector<bool> written(graph.storages.size());
-  const auto storage = [&](ValueId value) {
-    return static_cast<std::size_t>(graph.at(value).storage);
-  };
+  const auto storage = [&](ValueId value) { return index(graph.at(value).storage); };
   for (std::size_t i = 0; i < graph.nodes.size(); ++i) {
     const Node& node = graph.nodes[i];
     const auto here = static_cast<std::int32_t>(i);
@@ -145,9 +143,8 @@ MemoryPlan plan_memory(const Graph& graph, std::span<const Lifetime> lifetimes,
     const Lifetime life = lifetimes[i];
     if (!wanted[i] || life.last < life.first) continue;
     allocations.push_back({i, life, size(i)});
-    begins[static_cast<std::size_t>(life.first)].push_back(i);
-    if (static_cast<std::size_t>(life.last) < ends.size())
-      ends[static_cast<std::size_t>(life.last)].push_back(i);
+    begins[index(life.first)].push_back(i);
+    if (index(life.last) < ends.size()) ends[index(life.last)].push_back(i);
   }
   Holes holes;
   for (std::size_t node = 0; node < graph.nodes.size(); ++node) {

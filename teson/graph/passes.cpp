@@ -7,6 +7,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/graph/verify.h"
 
 namespace teson::graph {
@@ -62,7 +63,7 @@ Result<std::vector<PassReport>> run_passes(Graph& graph, const std::vector<std::
   }
   std::vector<PassReport> reports;
   for (const Pass& pass : passes) {
-    if (std::find(without.begin(), without.end(), pass.name) != without.end()) continue;
+    if (contains(without, pass.name)) continue;
     if (pass.only_for && pass.only_for != graph.target) continue;
     const auto begin = std::chrono::steady_clock::now();
     const bool changed = pass.apply(graph);

@@ -42,9 +42,7 @@ std::string use(const Graph& graph, ValueId value) {
     case Place::parameter:
       // Views of a parameter have numbers of their own.
       if (graph.at(value).contiguous() && graph.at(value).offset == 0 &&
-          graph.at(value).elements() *
-                  static_cast<std::int64_t>(c10::elementSize(graph.at(value).dtype)) ==
-              storage.bytes)
+          graph.at(value).elements() * element_bytes(graph.at(value).dtype) == storage.bytes)
         return storage.name;
       return fmt::format("%{}", value);
     default:

@@ -75,8 +75,8 @@ class Product final : public Kernel {
 
   Product(Multiply multiply, const Value& left, const Value& right, const Value& result, bool add)
       : multiply_(std::move(multiply)),
-        bytes_(static_cast<std::int64_t>(c10::elementSize(left.dtype))),
-        result_bytes_(static_cast<std::int64_t>(c10::elementSize(result.dtype))),
+        bytes_(element_bytes(left.dtype)),
+        result_bytes_(element_bytes(result.dtype)),
         shape_{.rows = left.sizes[0],
                .columns = right.sizes[1],
                .inner = left.sizes[1],

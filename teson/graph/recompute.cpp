@@ -6,6 +6,7 @@
 #include <utility>
 #include <vector>
 
+#include "teson/base/contains.h"
 #include "teson/base/module_name.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/internal/geometry.h"
@@ -101,7 +102,7 @@ class Repetition {
     const auto [storage, first] =
         storages_.try_emplace(made.storage, static_cast<std::int32_t>(graph_.storages.size()));
     if (first) {
-      Storage like = graph_.storages[static_cast<std::size_t>(made.storage)];
+      Storage like = graph_.storages[index(made.storage)];
       graph_.storages.push_back(std::move(like));
     }
     made.storage = storage->second;
@@ -197,8 +198,7 @@ class LightWork {
     Sources missing;
     for_each_read(node, [&](ValueId value) {
       for (const ValueId source : sources_[index(value)]) {
-        if (!kept_[index(source)] && std::ranges::find(missing, source) == missing.end())
-          missing.push_back(source);
+        if (!kept_[index(source)] && !contains(missing, source)) missing.push_back(source);
       }
     });
     return missing;
@@ -219,7 +219,7 @@ Choice work_of_blocks(const Graph& graph, std::span<const std::string> left_out)
     const Node& node = graph.nodes[place];
     const std::string_view block = block_of(node.module);
     if (node.phase == Phase::backward || is_view(graph, node) || block.empty()) continue;
-    again[place] = !node.random && node.adds_to.empty() && std::ranges::count(left_out, block) == 0;
+    again[place] = !node.random && node.adds_to.empty() && !contains(left_out, block);
     for (const Argument& argument : node.arguments) {
       for (const ValueId value : argument.values) {
         const std::int32_t maker =
@@ -246,7 +246,7 @@ std::vector<std::string> blocks_with_weights(const Graph& graph) {
   for (const Node& node : graph.nodes) {
     const std::string_view block = block_of(node.module);
     if (node.phase == Phase::forward && !block.empty() &&
-        std::ranges::any_of(operands_of(node), is_weight) && std::ranges::count(blocks, block) == 0)
+        std::ranges::any_of(operands_of(node), is_weight) && !contains(blocks, block))
       blocks.emplace_back(block);
   }
   return blocks;

@@ -23,10 +23,6 @@ constexpr std::int64_t chunks_max = 32;
 // Elements that are worth a thread.
 constexpr std::int64_t thread_elements = 32768;
 
-std::int64_t item_size(at::ScalarType dtype) {
-  return static_cast<std::int64_t>(c10::elementSize(dtype));
-}
-
 }  // namespace
 
 // The kernel that a RegionBuilder makes.
@@ -87,7 +83,7 @@ RegionBuilder::Array RegionBuilder::in_memory(const Value& value,
                                               std::span<const std::int64_t> shape) const {
   Array array{.source = Source::argument,
               .kind = Kind::single,
-              .item = item_size(value.dtype),
+              .item = element_bytes(value.dtype),
               .offset = value.offset};
   const std::size_t missing = shape.size() - value.sizes.size();
   bool repeated = true;

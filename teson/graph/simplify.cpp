@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/graph/internal/index.h"
 #include "teson/graph/passes.h"
 
 namespace teson::graph {
@@ -109,12 +110,12 @@ bool remove_unread(Graph& graph) {
   bool changed = false;
   std::vector<bool> read(graph.values.size());
   for (const Output& output : graph.outputs)
-    read[static_cast<std::size_t>(output.value)] = true;
+    read[index(output.value)] = true;
   for (auto node = graph.nodes.rbegin(); node != graph.nodes.rend(); ++node) {
     if (node->empty()) continue;
     bool needed = node->random || !node->adds_to.empty();
     for (const ValueId result : node->results)
-      needed = needed || (result != no_value && read[static_cast<std::size_t>(result)]);
+      needed = needed || (result != no_value && read[index(result)]);
     if (!needed) {
       *node = {};
       changed = true;
@@ -122,7 +123,7 @@ bool remove_unread(Graph& graph) {
     }
     for (const Argument& argument : node->arguments) {
       for (const ValueId value : argument.values)
-        if (value != no_value) read[static_cast<std::size_t>(value)] = true;
+        if (value != no_value) read[index(value)] = true;
     }
   }
   return changed;

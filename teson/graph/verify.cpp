@@ -1,12 +1,13 @@
 #include "teson/graph/verify.h"
 
-#include <algorithm>
 #include <string_view>
 #include <vector>
 
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/graph/internal/geometry.h"
+#include "teson/graph/internal/index.h"
 
 namespace teson::graph {
 namespace {
@@ -18,7 +19,7 @@ class Verifier {
   Result<void> run() {
     for (std::size_t i = 0; i < graph_.values.size(); ++i) {
       const Value& value = graph_.values[i];
-      const auto storage = static_cast<std::size_t>(value.storage);
+      const auto storage = index(value.storage);
       if (storage >= graph_.storages.size() || value.strides.size() != value.sizes.size() ||
           static_cast<std::int64_t>(bytes_of(value)) > graph_.storages[storage].bytes)
         return fail(ErrorKind::failed, fmt::format("%{} does not lie within its storage", i));
@@ -32,16 +33,14 @@ class Verifier {
     }
     if (graph_.outputs.empty()) return fail(ErrorKind::failed, "the graph has no output");
     for (const Output& output : graph_.outputs) {
-      if (!known(output.value) || !made_[static_cast<std::size_t>(output.value)])
+      if (!known(output.value) || !made_[index(output.value)])
         return fail(ErrorKind::failed, fmt::format("output {} is never made", output.name));
     }
     return {};
   }
 
  private:
-  bool known(ValueId value) const {
-    return value >= 0 && static_cast<std::size_t>(value) < graph_.values.size();
-  }
+  bool known(ValueId value) const { return value >= 0 && index(value) < graph_.values.size(); }
 
   std::string_view fault_of(const Node& node) {
     if (!node.collective && node.op.has_value() == (node.kernel != nullptr))
@@ -55,9 +54,8 @@ class Verifier {
       for (const ValueId value : argument.values) {
         if (value == no_value && argument.list) continue;
         if (!known(value)) return "an unknown argument";
-        if (!made_[static_cast<std::size_t>(value)]) return "an argument is not made yet";
-        if (graph_.storage_of(value).place == Place::gradient &&
-            std::find(node.adds_to.begin(), node.adds_to.end(), value) == node.adds_to.end())
+        if (!made_[index(value)]) return "an argument is not made yet";
+        if (graph_.storage_of(value).place == Place::gradient && !contains(node.adds_to, value))
           return "a gradient is read";
       }
     }
@@ -72,8 +70,8 @@ class Verifier {
       const Place place = graph_.storage_of(result).place;
       const bool outside = place != Place::plan;
       if (outside && !view && place != Place::saved) return "it writes to memory outside the plan";
-      if (!outside && made_[static_cast<std::size_t>(result)]) return "a result is made twice";
-      made_[static_cast<std::size_t>(result)] = true;
+      if (!outside && made_[index(result)]) return "a result is made twice";
+      made_[index(result)] = true;
     }
     return {};
   }

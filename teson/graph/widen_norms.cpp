@@ -3,6 +3,7 @@
 #include <utility>
 #include <vector>
 
+#include "teson/base/contains.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/passes.h"
 
@@ -17,8 +18,7 @@ class NormWidening {
     bool changed = false;
     for (Node& node : std::exchange(graph_.nodes, {})) {
       const std::string name = node.name();
-      if (name.find("native_layer_norm") == std::string::npos &&
-          name.find("native_batch_norm") == std::string::npos) {
+      if (!contains(name, "native_layer_norm") && !contains(name, "native_batch_norm")) {
         graph_.nodes.push_back(std::move(node));
         continue;
       }

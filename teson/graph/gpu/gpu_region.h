@@ -5,6 +5,7 @@
 #include <string>
 #include <vector>
 
+#include "teson/base/ceil_div.h"
 #include "teson/graph/graph.h"
 #include "teson/graph/region.h"
 
@@ -24,7 +25,7 @@ struct ThreadLayout {
   std::int64_t chunk_floats = 0;     ///< of scratch memory
   std::vector<std::int64_t> places;  ///< by variable: of a column sum within those
 
-  std::int64_t chunks() const { return (rows + chunk_rows - 1) / chunk_rows; }
+  std::int64_t chunks() const { return ceil_div(rows, chunk_rows); }
   int chunks_per_block() const { return threads / lanes; }
 };
 

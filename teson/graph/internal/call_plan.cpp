@@ -1,8 +1,8 @@
 #include "teson/graph/internal/call_plan.h"
 
-#include <algorithm>
 #include <string_view>
 
+#include "teson/base/contains.h"
 #include "teson/graph/calls.h"
 #include "teson/graph/internal/functional.h"
 #include "teson/graph/internal/index.h"
@@ -28,8 +28,7 @@ PlannedCall plan_call(const Graph& graph, std::size_t place) {
   } else if (copied_argument(node)) {
     call.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::copy_", "");
   } else {
-    const bool all_defined =
-        std::find(node.results.begin(), node.results.end(), no_value) == node.results.end();
+    const bool all_defined = !contains(node.results, no_value);
     if (all_defined && !reduces_in_its_result(graph, node)) call.op = writing_to_results(*node.op);
     call.allocates = !call.op.has_value();
     if (call.allocates) call.op = node.op;

@@ -5,6 +5,7 @@
 #include <string_view>
 #include <vector>
 
+#include "teson/base/contains.h"
 #include "teson/graph/gpu/gpu_region.h"
 #include "teson/graph/gpu/gradient_operators.h"
 #include "teson/graph/internal/call_plan.h"
@@ -26,7 +27,7 @@ double elements_in(const Graph& graph, ValueId value) {
 std::int64_t bytes_touched(const Graph& graph, ValueId id) {
   if (id == no_value) return 0;
   const Value& value = graph.at(id);
-  auto bytes = static_cast<std::int64_t>(c10::elementSize(value.dtype));
+  auto bytes = element_bytes(value.dtype);
   for (std::size_t axis = 0; axis < value.sizes.size(); ++axis)
     bytes *= value.strides[axis] == 0 ? 1 : value.sizes[axis];
   return bytes;
@@ -75,7 +76,7 @@ double matmul_flops(const Graph& graph, const Node& node) {
   const bool is_known = name.starts_with("aten::") || name.starts_with("teson::");
   if (!is_known || !(name.ends_with("mm") || name.ends_with("mm_"))) return 0;
   // What is added to the product comes before its two factors.
-  const std::size_t left = name.find("add") == std::string_view::npos ? 0 : 1;
+  const std::size_t left = contains(name, "add") ? 1 : 0;
   return 2 * elements_in(graph, operands[left]) *
          static_cast<double>(graph.at(operands[left + 1]).sizes.back());
 }
@@ -86,7 +87,7 @@ std::int64_t gradient_workspace(const Graph& graph, const Node& node) {
   if (!adds_rows && node.op != gpu::write_product_operator()) return 0;
   const Value& gradient = graph.at(node.adds_to.front());
   const at::ScalarType dtype = graph.at(operands_of(node).front()).dtype;
-  const auto bytes = gradient.elements() * static_cast<std::int64_t>(c10::elementSize(dtype));
+  const auto bytes = gradient.elements() * element_bytes(dtype);
   if (adds_rows) return bytes / gpu::table_slices;
   return gradient.dtype == dtype ? 0 : bytes;
 }

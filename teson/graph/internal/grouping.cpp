@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "teson/base/check.h"
+#include "teson/base/contains.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/translate.h"
 #include "teson/graph/internal/views.h"
@@ -58,7 +59,7 @@ Grouping::Grouping(const Graph& graph)
 
 ValueId Grouping::reshaped(ValueId value) const {
   while (makers_[index(value)] >= 0) {
-    const Node& maker = graph_.nodes[static_cast<std::size_t>(makers_[index(value)])];
+    const Node& maker = graph_.nodes[index(makers_[index(value)])];
     if (!shows_one(graph_, maker)) break;
     const Value &to = graph_.at(value), &from = graph_.at(maker.arguments[0].values[0]);
     if (!to.contiguous() || !from.contiguous() || to.offset != from.offset ||
@@ -138,7 +139,7 @@ bool Grouping::adds_column_sum(const Node& node) const {
     return false;
   const std::int32_t maker = makers_[index(reshaped(node.arguments[1].values[0]))];
   Item item;
-  return maker >= 0 && fits_region(static_cast<std::size_t>(maker), item) && item.column_sum;
+  return maker >= 0 && fits_region(index(maker), item) && item.column_sum;
 }
 
 // From the last node to the first, so that the readers of a node's results are known.
@@ -203,7 +204,7 @@ void Grouping::place_in_gaps() {
       for (const ValueId value : item.reads) {
         const std::int32_t maker = makers_[index(viewed(value))];
         if (maker < 0) continue;
-        const auto from = static_cast<std::size_t>(maker);
+        const auto from = index(maker);
         earliest = std::max(earliest,
                             items_[from].role == Role::fixed ? number[from] + 1 : items_[from].gap);
       }
@@ -225,7 +226,7 @@ std::int64_t Grouping::shared_gap(std::size_t place, std::int64_t earliest) cons
   for (const ValueId value : item.reads) {
     const ValueId from = viewed(value);
     if (graph_.at(from).elements() != item.rows * item.columns) continue;
-    if (makers_[index(from)] >= 0) consider(static_cast<std::size_t>(makers_[index(from)]));
+    if (makers_[index(from)] >= 0) consider(index(makers_[index(from)]));
     for (const std::size_t reader : readers_[index(from)])
       consider(reader);
   }
@@ -240,10 +241,9 @@ bool Grouping::can_join(const Item& item, const Group& group) const {
   for (const ValueId value : item.reads) {
     const std::int32_t maker = makers_[index(viewed(value))];
     if (maker < 0) continue;
-    const auto from = static_cast<std::size_t>(maker);
+    const auto from = index(maker);
     if (done_[from] && item.role != Role::adds) continue;
-    if (std::find(group.places.begin(), group.places.end(), from) == group.places.end())
-      return false;
+    if (!contains(group.places, from)) return false;
     const ValueId whole = reshaped(value);
     if (whole != viewed(value) || items_[from].column_sum != (item.role == Role::adds))
       return false;

@@ -16,7 +16,7 @@ class SortTokens final : public Kernel {
  public:
   SortTokens(const Value& hidden, std::int64_t ignored)
       : tokens_(hidden.sizes[0]),
-        row_bytes_(hidden.sizes[1] * static_cast<std::int64_t>(c10::elementSize(hidden.dtype))),
+        row_bytes_(hidden.sizes[1] * element_bytes(hidden.dtype)),
         ignored_(ignored) {}
 
   std::string name() const override { return "sort_tokens"; }

@@ -6,6 +6,8 @@
 
 #include <ATen/core/Reduction.h>
 
+#include "teson/graph/internal/index.h"
+
 namespace teson::graph {
 namespace {
 
@@ -66,8 +68,7 @@ class Arguments {
  private:
   const Node* maker_of(std::size_t i) const {
     if (node_.arguments[i].is_constant()) return nullptr;
-    const std::int32_t place =
-        region_.makers[static_cast<std::size_t>(node_.arguments[i].values[0])];
+    const std::int32_t place = region_.makers[index(node_.arguments[i].values[0])];
     return place < 0 ? nullptr : &region_.graph.nodes[static_cast<std::size_t>(place)];
   }
 

@@ -7,6 +7,7 @@
 #include <ATen/core/List.h>
 #include <c10/util/strides.h>
 
+#include "teson/base/append.h"
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/recorder.h"
@@ -117,8 +118,7 @@ std::vector<at::Tensor> call_with(const Node& node, const std::vector<at::Tensor
   std::vector<at::Tensor> results;
   for (const c10::IValue& result : stack) {
     if (result.isTensor()) results.push_back(result.toTensor());
-    if (result.isTensorList())
-      std::ranges::copy(result.toTensorVector(), std::back_inserter(results));
+    if (result.isTensorList()) append(results, result.toTensorVector());
   }
   return results;
 }

@@ -16,6 +16,7 @@
 #include <ATen/ops/nll_loss_forward.h>
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/graph/first_line.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/recorder.h"
@@ -155,7 +156,7 @@ class Partitioner {
     }
     const bool is_loss = name == "aten::nll_loss_forward" || name == "aten::nll_loss_backward";
     if (!is_loss && !name.starts_with("aten::_log_softmax")) return false;
-    const std::size_t at = name.find("backward") == std::string::npos ? 0 : 1;
+    const std::size_t at = contains(name, "backward") ? 1 : 0;
     if (values_.home(operands[at]) != columns || sizes(operands[at]).size() != 2 ||
         graph_.at(operands[at]).dtype == at::kBFloat16 ||
         (is_loss ? !signature_of(graph_, node) : number(at + 1) % 2 == 0))
@@ -314,13 +315,12 @@ Result<Graph> partition(const Graph& graph, const Submesh& submesh,
     recorder.phase = node.phase;
     try {
       partitioner.replay(node);
-      if (std::ranges::count(node.results, loss.value) > 0)
+      if (contains(node.results, loss.value))
         local.outputs.push_back({loss.name, recorder.value_of(values.as(loss.value, {}))});
     } catch (const std::exception& error) {
-      return fail(ErrorKind::invalid,
-                  fmt::format("{} of {} cannot be split among {} ranks: {}", node.name(),
-                              node.module.empty() ? "the model" : node.module, submesh.parts,
-                              first_line(error)));
+      return fail(ErrorKind::invalid, "{} of {} cannot be split among {} ranks: {}", node.name(),
+                  node.module.empty() ? "the model" : node.module, submesh.parts,
+                  first_line(error));
     }
     for (Node& made : std::span(local.nodes).subspan(first)) {
       made.module = node.module;
@@ -328,9 +328,10 @@ Result<Graph> partition(const Graph& graph, const Submesh& submesh,
     }
   }
   if (submesh.axis == Axis::context && !partitioner.has_split_sequence()) {
-    return fail(ErrorKind::invalid, fmt::format("the model embeds no token sequences whose length "
-                                                "{} divides; change the length, or the degree",
-                                                submesh.parts));
+    return fail(ErrorKind::invalid,
+                "the model embeds no token sequences whose length "
+                "{} divides; change the length, or the degree",
+                submesh.parts);
   }
   remove_unread(local);
   sort_nodes(local);

@@ -3,11 +3,13 @@
 #include <algorithm>
 #include <initializer_list>
 #include <numeric>
-#include <string>
 #include <string_view>
 #include <utility>
 
 #include <ATen/core/Reduction.h>
+
+#include "teson/base/append.h"
+#include "teson/base/contains.h"
 
 namespace teson::graph {
 namespace {
@@ -16,7 +18,7 @@ using Labels = Signature::Labels;
 constexpr std::int64_t whole = Signature::whole;
 
 bool is_called(const Node& node, std::initializer_list<std::string_view> names) {
-  return std::ranges::find(names, node.op->operator_name().name) != names.end();
+  return contains(names, node.op->operator_name().name);
 }
 
 class SignatureRules {
@@ -47,7 +49,7 @@ class SignatureRules {
     if (!is({"mesh::all_gather", "mesh::all_to_all"})) return std::nullopt;
     const Labels part = counting(graph_.at(node_.results[0]).sizes.size() - 1);
     Labels stack{whole};
-    stack.insert(stack.end(), part.begin(), part.end());
+    append(stack, part);
     return Signature{{is({"mesh::all_gather"}) ? part : stack}, {stack}};
   }
 
@@ -125,7 +127,7 @@ class SignatureRules {
     const std::vector<std::size_t> reduced = dimensions("dim", rank(0));
     Labels labels = counting(rank(0)), result;
     for (std::size_t i = 0; i < labels.size(); ++i) {
-      const bool is_reduced = std::ranges::count(reduced, i) > 0;
+      const bool is_reduced = contains(reduced, i);
       if (!is_reduced || keeps) result.push_back(is_reduced ? whole : labels[i]);
       if (is_reduced && !is({"aten::sum"})) labels[i] = whole;
     }

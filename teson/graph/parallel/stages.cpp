@@ -5,8 +5,6 @@
 #include <span>
 #include <utility>
 
-#include <fmt/format.h>
-
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
@@ -153,11 +151,10 @@ class StageAssignment {
   static Failure out_of_order(const Node& node, const Bounds& bounds) {
     return fail(
         ErrorKind::invalid,
-        fmt::format(
-            "{} is used after the parameters of a later stage, as a tied head is. Stages "
-            "follow the order in which modules are registered: untie it, register it later, or use "
-            "cluster.shards",
-            bounds.parameter.empty() ? "an activation of " + node.module : bounds.parameter));
+        "{} is used after the parameters of a later stage, as a tied head is. Stages "
+        "follow the order in which modules are registered: untie it, register it later, or use "
+        "cluster.shards",
+        bounds.parameter.empty() ? "an activation of " + node.module : bounds.parameter);
   }
 
   const Graph& graph_;
@@ -241,7 +238,7 @@ Result<Graph> cut_stage(const Graph& graph, const std::map<std::string, int>& st
   forget_unused(own);
   if (stages > 1 &&
       std::ranges::all_of(own.nodes, [](const Node& node) { return node.adds_to.empty(); }))
-    return fail(ErrorKind::invalid, fmt::format("stage {} has nothing to train; use fewer", stage));
+    return fail(ErrorKind::invalid, "stage {} has nothing to train; use fewer", stage);
   return own;
 }
 
@@ -262,7 +259,7 @@ Result<StageGraphs> split_stage(Graph stage) {
     const Value& value = stage.at(sends ? node.arguments[0].values[0] : node.results[0]);
     Storage& storage = stage.storages[index(value.storage)];
     save(storage);
-    const auto offset = value.offset * static_cast<std::int64_t>(c10::elementSize(value.dtype));
+    const auto offset = value.offset * element_bytes(value.dtype);
     if (storage.place != Place::saved || offset % 4 != 0)
       return fail(ErrorKind::invalid,
                   "a copy of a parameter would cross between stages; use cluster.shards");

@@ -6,6 +6,7 @@
 
 #include <ATen/ops/empty.h>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/random.h"
 #include "teson/graph/parallel_for.h"
 
@@ -41,7 +42,7 @@ bool draw_vectorized(std::span<float> block, CounterRandom random, double deviat
 void draw_normal(std::span<float> values, std::int64_t first_block, std::uint64_t seed,
                  std::uint64_t name_key, double deviation) {
   constexpr auto size = static_cast<std::size_t>(initial_block);
-  const std::int64_t blocks = (std::ssize(values) + initial_block - 1) / initial_block;
+  const std::int64_t blocks = ceil_div(std::ssize(values), initial_block);
   graph::parallel_for(blocks, 1, [&](std::int64_t first, std::int64_t last) {
     for (std::int64_t index = first; index < last; ++index) {
       const std::span rest = values.subspan(static_cast<std::size_t>(index) * size);

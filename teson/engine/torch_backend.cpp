@@ -11,6 +11,7 @@
 #include <fmt/format.h>
 #include <torch/version.h>
 
+#include "teson/base/counted.h"
 #include "teson/base/processor.h"
 #include "teson/engine/device/device_arrays.h"
 #include "teson/engine/device/device_backend.h"
@@ -54,9 +55,9 @@ Result<std::unique_ptr<train::Backend>> torch_backend(const job::Config& config,
   }
   const int threads = config.train.threads;
   return train::host_backend(
-      fmt::format("arithmetic {}, libtorch {}, {}{}, {} thread{}", arithmetic_version,
-                  TORCH_VERSION, at::get_cpu_capability(), processor_class(config.train.compute),
-                  threads, threads == 1 ? "" : "s"),
+      fmt::format("arithmetic {}, libtorch {}, {}{}, {}", arithmetic_version, TORCH_VERSION,
+                  at::get_cpu_capability(), processor_class(config.train.compute),
+                  counted(threads, "thread")),
       {.parallel_for = [](auto count, const auto& work) { graph::parallel_for(count, 1, work); },
        .orthogonalize = std::bind_front(orthogonalize, device)});
 }

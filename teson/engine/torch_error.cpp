@@ -1,7 +1,6 @@
 #include "teson/engine/torch_error.h"
 
 #include <c10/util/Exception.h>
-#include <fmt/format.h>
 
 #include "teson/graph/first_line.h"
 
@@ -9,11 +8,10 @@ namespace teson::engine {
 
 Failure from_torch(std::string_view what, const std::exception& error) {
   const bool is_full = dynamic_cast<const c10::OutOfMemoryError*>(&error) != nullptr;
-  return fail(ErrorKind::failed,
-              fmt::format("{}: {}{}", what, graph::first_line(error),
-                          is_full ? ". Lower batch.sequences and raise batch.lanes, or use "
-                                    "bf16 or FSDP: `teson plan` finds a layout that fits"
-                                  : ""));
+  return fail(ErrorKind::failed, "{}: {}{}", what, graph::first_line(error),
+              is_full ? ". Lower batch.sequences and raise batch.lanes, or use "
+                        "bf16 or FSDP: `teson plan` finds a layout that fits"
+                      : "");
 }
 
 }  // namespace teson::engine

@@ -8,8 +8,9 @@
 #include <ATen/Context.h>
 #include <ATen/Parallel.h>
 #include <ATen/ops/zeros.h>
-#include <fmt/format.h>
 
+#include "teson/base/contains.h"
+#include "teson/base/file_exists.h"
 #include "teson/engine/device/device_arrays.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/exported/exported_module.h"
@@ -42,9 +43,8 @@ Result<train::Model::Draw> open_initial_values(const job::Config& config,
     if (found != files->tensors().end() &&
         std::cmp_equal(found->second.elements(), parameter.elements))
       continue;
-    return fail(ErrorKind::invalid,
-                fmt::format("'{}' no longer holds the weights of {}; restore it", folder.string(),
-                            parameter.name));
+    return fail(ErrorKind::invalid, "'{}' no longer holds the weights of {}; restore it",
+                folder.string(), parameter.name);
   }
   return [sources](std::size_t index, std::int64_t first, std::span<float> into) -> Result<void> {
     const auto& [files, name] = sources.at(index);
@@ -65,8 +65,7 @@ auto inputs_for(const job::Config& config, std::shared_ptr<const ExportedModule>
     // All batches of a data.function have the exported shape.
     const std::int64_t samples = config.data.function.empty() ? 0 : module->model().batch_size;
     if (targets >= 0 && std::isfinite(targets)) return Input{input, targets, samples};
-    return fail(ErrorKind::failed,
-                fmt::format("the loss returned the count {}; expected 0 or more", targets));
+    return fail(ErrorKind::failed, "the loss returned the count {}; expected 0 or more", targets);
   };
 }
 
@@ -132,12 +131,11 @@ Result<void> check_exported(const job::Config& config, const std::filesystem::pa
   if (config.cluster.workers_per_lane() > 1) TESON_TRY_VOID(check_split(config, captured));
   TESON_TRY_VOID(optimize(captured.graph, config.train));
   for (const std::string& name : graph::dry_run(captured.graph).operators) {
-    const bool is_for_cpus =
-        name.find("mkldnn") != std::string::npos || name.find("_for_cpu") != std::string::npos;
+    const bool is_for_cpus = contains(name, "mkldnn") || contains(name, "_for_cpu");
     if (is_for_cpus && target_of(config) == graph::Target::gpu)
-      return fail(ErrorKind::invalid, fmt::format("its graph has {}, which GPUs lack", name));
+      return fail(ErrorKind::invalid, "its graph has {}, which GPUs lack", name);
   }
-  if (std::error_code code; !std::filesystem::exists(folder / "evaluation.json", code)) return {};
+  if (!file_exists(folder / "evaluation.json")) return {};
   TESON_TRY_VOID(capture_exported(config, folder, /*training=*/false));
   return {};
 }

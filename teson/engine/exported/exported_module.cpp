@@ -10,6 +10,7 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/file.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/pages.h"
 #include "teson/engine/exported/interpreter.h"
 #include "teson/engine/torch_error.h"
@@ -32,7 +33,7 @@ Result<std::shared_ptr<ExportedModule>> ExportedModule::open(const std::filesyst
   std::shared_ptr<ExportedModule> module(new ExportedModule(target));
   TESON_TRY(module->model_, weights::read_exported_model(folder));
   if (module->model_.route != job::Route::compiler)
-    return fail(ErrorKind::invalid, fmt::format("'{}' holds no exported model", folder.string()));
+    return fail(ErrorKind::invalid, "'{}' holds no exported model", folder.string());
   try {
     for (const job::Parameter& parameter : module->model_.parameters) {
       module->parameters_.push_back(without_values(parameter));
@@ -40,8 +41,7 @@ Result<std::shared_ptr<ExportedModule>> ExportedModule::open(const std::filesyst
     }
     TESON_TRY_VOID(module->add_pass(folder / "training"));
     for (const char* name : {"evaluation", "evaluation_short"}) {
-      std::error_code code;
-      if (std::filesystem::exists(folder / fmt::format("{}.json", name), code))
+      if (file_exists(folder / fmt::format("{}.json", name)))
         TESON_TRY_VOID(module->add_pass(folder / name));
     }
   } catch (const std::exception& error) {

@@ -37,9 +37,9 @@ Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::Ten
   for (const job::Parameter& parameter : shapes) {
     if (!parameter.is_averaged() || config.cluster.pipeline_parallel == 1) continue;
     return fail(ErrorKind::invalid,
-                fmt::format("cluster.pipeline_parallel: stages cannot update buffers such as {} "
-                            "(model.averaged); use cluster.shards",
-                            parameter.name));
+                "cluster.pipeline_parallel: stages cannot update buffers such as {} "
+                "(model.averaged); use cluster.shards",
+                parameter.name);
   }
   TESON_TRY(const auto splits, plan::split_tensors(config, own_plan, shapes, heads));
   TESON_TRY(const auto stages, plan::assign_stages(shapes, config.cluster.pipeline_parallel));
@@ -54,9 +54,9 @@ Result<ModelSplit> ModelSplit::create(const job::Config& config, const plan::Ten
   const auto idle = std::ranges::find(trains, false);
   if (idle == trains.end()) return split;
   return fail(ErrorKind::invalid,
-              fmt::format("cluster.pipeline_parallel: stage {} has only frozen parameters; use "
-                          "fewer stages, or cluster.shards",
-                          idle - trains.begin()));
+              "cluster.pipeline_parallel: stage {} has only frozen parameters; use "
+              "fewer stages, or cluster.shards",
+              idle - trains.begin());
 }
 
 std::shared_ptr<train::Model> ModelSplit::part(int stage, int tensor_rank) const {
@@ -91,13 +91,12 @@ std::shared_ptr<train::Model> ModelSplit::part(int stage, int tensor_rank) const
 Result<void> ModelSplit::check_graph(const graph::Graph& captured) const {
   const auto random = std::ranges::find_if(captured.nodes, &graph::Node::random);
   if (random != captured.nodes.end()) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("{}: {} draws random numbers ({}), which cannot be split. Set its "
-                    "dropout to 0, or use cluster.shards",
-                    job::model_parallel_key(cluster_),
-                    random->module.empty() ? "the model" : "module '" + random->module + "'",
-                    random->name()));
+    return fail(ErrorKind::invalid,
+                "{}: {} draws random numbers ({}), which cannot be split. Set its "
+                "dropout to 0, or use cluster.shards",
+                job::model_parallel_key(cluster_),
+                random->module.empty() ? "the model" : "module '" + random->module + "'",
+                random->name());
   }
   const std::int64_t heads = graph::key_value_heads(captured);
   if (heads % cluster_.tensor_parallel != 0) return {};  // the partitioner says where
@@ -106,11 +105,10 @@ Result<void> ModelSplit::check_graph(const graph::Graph& captured) const {
   std::vector<int> fitting;
   for (int degree = 1; own_heads % degree == 0; degree *= 2)
     fitting.push_back(degree);
-  return fail(
-      ErrorKind::invalid,
-      fmt::format("cluster.context_parallel = {} does not divide the {} key/value heads of a "
-                  "tensor-parallel rank; {} fit",
-                  cluster_.context_parallel, own_heads, fmt::join(fitting, ", ")));
+  return fail(ErrorKind::invalid,
+              "cluster.context_parallel = {} does not divide the {} key/value heads of a "
+              "tensor-parallel rank; {} fit",
+              cluster_.context_parallel, own_heads, fmt::join(fitting, ", "));
 }
 
 Result<graph::Graph> ModelSplit::split_layers(graph::Graph captured, int context_rank,

@@ -7,6 +7,7 @@
 #include <ATen/Context.h>
 #include <malloc.h>
 
+#include "teson/base/append.h"
 #include "teson/data/batch.h"
 #include "teson/graph/gpu/write_gradients.h"
 #include "teson/graph/passes.h"
@@ -84,7 +85,7 @@ std::vector<std::string> passes_left_out(const job::TrainSection& settings) {
   // To find a fault, each of libtorch's operators is to be seen.
   if (settings.engine == job::EngineKind::debug) names = graph::own_kernel_passes();
   if (settings.device != job::DeviceKind::cpu && !settings.fuses())
-    names.insert(names.end(), {"gradients", "balance_attention", "fuse"});
+    append(names, {"gradients", "balance_attention", "fuse"});
   if (job::recomputed_blocks(settings.recompute) == 0) names.emplace_back("recompute_blocks");
   return names;
 }

@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
+#include "teson/base/argv.h"
 #include "teson/base/file.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/console/output.h"
@@ -58,13 +59,10 @@ void add_admin_run(CLI::App& command, std::string& run) {
 }
 
 Error exec_program(const std::vector<std::string>& command) {
-  std::vector<char*> argv;
-  for (const auto& argument : command)
-    argv.push_back(const_cast<char*>(argument.c_str()));
-  argv.push_back(nullptr);
+  const std::vector<char*> argv = argv_of(command);
   std::fflush(nullptr);
   ::execvp(argv.front(), argv.data());
-  return fail_errno(fmt::format("start '{}'", command.front()), errno).value();
+  return fail_errno("start", command.front(), errno).value();
 }
 
 Error exec_worker(const std::vector<std::string>& arguments) {

@@ -12,6 +12,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/append.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/local_gpus.h"
 #include "teson/cluster/programs.h"
@@ -77,19 +78,17 @@ Result<job::Summary> train_check_job(const std::string& folder, const CheckedGpu
   for (const auto& [key, value] :
        {std::pair("cluster.replicas", replicas), std::pair("cluster.min_replicas", replicas),
         std::pair("cluster.shards", shards), std::pair("batch.lanes", std::max(8U, gpus.ranks()))})
-    command.insert(command.end(), {"--set", fmt::format("{}={}", key, value)});
-  if (replicas > 1)
-    command.insert(command.end(), {"--inject", "kill:replica=1,step=3,phase=reduce"});
-  if (gpus.launches_trainer)
-    command.insert(command.end(), {"-m", "teson.tiny_trainer", run.dir / "output"});
+    append(command, {"--set", fmt::format("{}={}", key, value)});
+  if (replicas > 1) append(command, {"--inject", "kill:replica=1,step=3,phase=reduce"});
+  if (gpus.launches_trainer) append(command, {"-m", "teson.tiny_trainer", run.dir / "output"});
   if (gpus.nodes == 0) {
     TESON_TRY_VOID(cluster::output_of(command, "", now() + check_time_max));
     return job::read_summary(run.summary());
   }
   // The job may have to queue, and its output names NCCL's network.
-  command.insert(command.end(), {fmt::format("--nodes={}", std::min(gpus.nodes, replicas * shards)),
-                                 fmt::format("--gpus-per-node={}", gpus.per_node)});
-  command.insert(command.end(), gpus.launcher.begin(), gpus.launcher.end());
+  append(command, {fmt::format("--nodes={}", std::min(gpus.nodes, replicas * shards)),
+                   fmt::format("--gpus-per-node={}", gpus.per_node)});
+  append(command, gpus.launcher);
   TESON_TRY_VOID(cluster::run_child(command));
   return job::read_summary(run.summary());
 }
@@ -180,7 +179,7 @@ Result<void> check_devices() {
 
 Error exec_bench(const std::vector<std::string>& overrides) {
   auto command = data::python_command("teson.bench");
-  command.insert(command.end(), overrides.begin(), overrides.end());
+  append(command, overrides);
   return exec_program(command);
 }
 

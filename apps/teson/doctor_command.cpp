@@ -75,8 +75,7 @@ std::string describe_system() {
 // Does what a run does, in a temporary folder.
 Result<std::string> try_storage(const fs::path& folder) {
   std::string scratch = folder / ".teson-doctor-XXXXXX";
-  if (::mkdtemp(scratch.data()) == nullptr)
-    return fail_errno(fmt::format("write in '{}'", folder.string()), errno);
+  if (::mkdtemp(scratch.data()) == nullptr) return fail_errno("write in", folder, errno);
   checkpoint::SystemDisk disk;
   const auto probed = job::RunLock::take(scratch, "lock", scratch, "").and_then([&](const auto&) {
     return checkpoint::Store(scratch, disk).probe();

@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 
 #include "apps/teson/commands.h"
+#include "teson/base/contains.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/file_exists.h"
 #include "teson/cluster/signals.h"
@@ -27,7 +28,7 @@ struct ExportArguments {
 void warn_of_foreign_tokenizer(const weights::ModelSource& source) {
   if (!source.shape() || !source.shape()->attention_bias) return;
   const std::string tokenizer = source.tokenizer().value_or("");
-  if (tokenizer.empty() || tokenizer.find(R"(\\p{L}+|\\p{N}| ?)") != std::string::npos) return;
+  if (tokenizer.empty() || contains(tokenizer, R"(\\p{L}+|\\p{N}| ?)")) return;
   fmt::print(
       stderr,
       "warning: the model is a Qwen 2 with another tokenizer than Qwen's, so AutoTokenizer would "

@@ -7,6 +7,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/contains.h"
 #include "teson/base/url.h"
 #include "teson/cluster/resolve/hub.h"
 #include "teson/weights/model_source.h"
@@ -40,8 +41,7 @@ Result<std::filesystem::path> download_model(const std::string& name) {
 }
 
 int run(GenerateArguments arguments) {
-  if (arguments.checkpoint.find('/') != std::string::npos &&
-      cluster::is_hub_name(arguments.checkpoint)) {
+  if (contains(arguments.checkpoint, '/') && cluster::is_hub_name(arguments.checkpoint)) {
     const auto folder = download_model(arguments.checkpoint);
     if (!folder) return report(folder.error());
     arguments.checkpoint = *folder;

@@ -6,6 +6,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/append.h"
 #include "teson/base/host_name.h"
 #include "teson/cluster/hosts/gpu_health.h"
 #include "teson/reliability/health.h"
@@ -28,7 +29,7 @@ int run(const HealthArguments& arguments) {
   auto findings = examination.look();
   for (const auto& more :
        {reliability::NetworkCounters().look(), cluster::examine_gpus(arguments.gpus)})
-    findings.insert(findings.end(), more.begin(), more.end());
+    append(findings, more);
   if (arguments.test) {
     if (const auto finding = cluster::admit_gpus(std::max(arguments.gpus, 1)))
       findings.push_back(*finding);

@@ -21,6 +21,7 @@
 #include "teson/actor/log_relay.h"
 #include "teson/actor/proc.h"
 #include "teson/base/clock.h"
+#include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/world.h"
 #include "teson/cluster/hosts/host_files.h"
@@ -85,7 +86,7 @@ Result<Owner> find_owner(const std::string& join) {
   // A folder may come later.
   std::error_code code;
   const bool is_folder = std::filesystem::is_directory(join, code) ||
-                         (!join.starts_with("unix:") && join.find('/') != std::string::npos &&
+                         (!join.starts_with("unix:") && contains(join, '/') &&
                           !std::filesystem::is_socket(join, code));
   if (!is_folder) return at_address(join);
   const job::RunPaths paths{join};

@@ -10,6 +10,7 @@
 #include <fmt/format.h>
 
 #include "apps/teson/commands.h"
+#include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/cluster/choose_workers.h"
 #include "teson/cluster/local_gpus.h"
@@ -121,10 +122,6 @@ cluster::Hardware find_hardware() {
   return hardware;
 }
 
-std::string counted(int count, std::string_view noun) {
-  return fmt::format("{} {}{}", count, noun, count == 1 ? "" : "s");
-}
-
 // The file gets plain numbers, so that it means the same run on every machine.
 cluster::WorkerChoice fit_to_machine(job::Config config) {
   const cluster::Hardware hardware = find_hardware();
@@ -161,9 +158,8 @@ Result<void> write_job(const InitArguments& arguments) {
   const std::filesystem::path path = arguments.file;
   std::error_code code;
   if (std::filesystem::exists(std::filesystem::symlink_status(path, code))) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("'{}' exists already; name another file: teson init FILE", arguments.file));
+    return fail(ErrorKind::invalid, "'{}' exists already; name another file: teson init FILE",
+                arguments.file);
   }
   const cluster::WorkerChoice least{.lanes = arguments.model.empty() ? 4 : 2};
   TESON_TRY(const auto config, job::parse_config(job_text(arguments, least), arguments.file));

@@ -14,6 +14,7 @@
 
 #include "apps/teson/number_range.h"
 #include "apps/teson/session_arguments.h"
+#include "teson/base/append.h"
 #include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
@@ -49,19 +50,19 @@ Result<void> check_command(const std::vector<std::string>& command, bool is_modu
   }
   if (script.starts_with('-')) {
     return fail(ErrorKind::invalid,
-                fmt::format("`teson launch` has no option {}; the script's own options follow its "
-                            "name, and --help lists ours",
-                            script.substr(0, script.find('='))));
+                "`teson launch` has no option {}; the script's own options follow its "
+                "name, and --help lists ours",
+                script.substr(0, script.find('=')));
   }
   // A console command is looked up by its Python, which may be in a container.
   if (is_module || script.find_first_of("./") == std::string::npos) return {};
   if (script.ends_with(".sh") || script.ends_with(".ipynb"))
-    return fail(ErrorKind::invalid, fmt::format("'{}' is not a Python script", script));
+    return fail(ErrorKind::invalid, "'{}' is not a Python script", script);
   if (std::error_code code; std::filesystem::is_regular_file(script, code)) return {};
   return fail(ErrorKind::invalid,
-              fmt::format("there is no script '{}'; name a Python file, without `python` before "
-                          "it, or give -m and a module",
-                          script));
+              "there is no script '{}'; name a Python file, without `python` before "
+              "it, or give -m and a module",
+              script);
 }
 
 // Whether a top-level key has a value, on its line or in a list or mapping below it.
@@ -94,7 +95,7 @@ Result<void> check_libraries(const job::Config& config, const cluster::SessionOp
   const auto python = cluster::model_python(config);
   if (!python || options.pods || options.hosts.container) return {};
   auto words = data::python_command("teson.launch.preflight", python->string());
-  words.insert(words.end(), config.script.command.begin(), config.script.command.end());
+  append(words, config.script.command);
   // A Python that does not work here may be meant for other hosts, whose workers check again.
   const std::string problem = cluster::output_of(words).value_or("");
   const std::size_t mark = problem.find("refused: ");

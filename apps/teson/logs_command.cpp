@@ -15,6 +15,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/contains.h"
 #include "teson/base/parse_number.h"
 #include "teson/cluster/admin_client.h"
 #include "teson/cluster/telemetry/log_files.h"
@@ -69,7 +70,7 @@ Result<std::vector<cluster::LogFile>> open_logs(const LogsArguments& arguments) 
   std::vector<int> known;
   for (const auto& [rank, path] : ranks) {
     known.push_back(rank);
-    if (arguments.ranks.empty() || std::ranges::count(arguments.ranks, rank) > 0)
+    if (arguments.ranks.empty() || contains(arguments.ranks, rank))
       files.emplace_back(std::to_string(rank), path);
   }
   for (const int rank : arguments.ranks) {

@@ -11,6 +11,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/counted.h"
 #include "teson/cluster/admin_client.h"
 #include "teson/cluster/size_request.h"
 #include "teson/console/output.h"
@@ -35,8 +36,8 @@ Result<cluster::JobSize> ask_size(const std::string& run, const cluster::SizeReq
 }
 
 std::string size_text(const cluster::JobSize& size) {
-  std::string text = fmt::format("{} replica{} wanted: {} training", size.replicas,
-                                 size.replicas == 1 ? "" : "s", size.training);
+  std::string text =
+      fmt::format("{} wanted: {} training", counted(size.replicas, "replica"), size.training);
   if (size.starting > 0) text += fmt::format(", {} starting", size.starting);
   if (size.leaving > 0) text += fmt::format(", {} leaving", size.leaving);
   if (size.waiting > 0) text += fmt::format(", {} waiting for a host", size.waiting);
@@ -48,11 +49,10 @@ std::string size_text(const cluster::JobSize& size) {
 Result<void> change_size(const ResizeArguments& arguments) {
   auto first = ask_size(arguments.run, arguments.request);
   if (!first && first.error().kind == ErrorKind::disconnected) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("no job is running in '{}' on this host. If it has not ended, run this command "
-                    "on the host of its controller, once it has started its workers",
-                    arguments.run));
+    return fail(ErrorKind::invalid,
+                "no job is running in '{}' on this host. If it has not ended, run this command "
+                "on the host of its controller, once it has started its workers",
+                arguments.run);
   }
   TESON_TRY(cluster::JobSize size, std::move(first));
   const int wanted = size.replicas;
@@ -70,11 +70,10 @@ Result<void> change_size(const ResizeArguments& arguments) {
                 "output says which");
   }
   if (size.replicas == wanted) return {};
-  return fail(
-      ErrorKind::failed,
-      fmt::format("the job's size became {} instead of {}: a new replica could not start, or "
-                  "it was scaled again. The job's output says which",
-                  size.replicas, wanted));
+  return fail(ErrorKind::failed,
+              "the job's size became {} instead of {}: a new replica could not start, or "
+              "it was scaled again. The job's output says which",
+              size.replicas, wanted);
 }
 
 void add_resize_options(CLI::App& command, ResizeArguments& arguments) {

@@ -1,4 +1,3 @@
-#include <algorithm>
 #include <cstdlib>
 #include <filesystem>
 #include <memory>
@@ -63,9 +62,9 @@ Result<void> submit_script(RunArguments arguments) {
   TESON_TRY(const bool is_submitted, cluster::has_kubernetes_job(name, arguments.pods.digest));
   if (!is_submitted) TESON_TRY_VOID(cluster::submit_kubernetes_job(name, objects));
   console::tell(
-      fmt::format("teson: Kubernetes Job '{0}'. Ctrl-C detaches, the same command "
-                  "reattaches, and `kubectl delete job {0}` ends it\n",
-                  name));
+      "teson: Kubernetes Job '{0}'. Ctrl-C detaches, the same command "
+      "reattaches, and `kubectl delete job {0}` ends it\n",
+      name);
   return cluster::follow_kubernetes_job(name, {});
 }
 
@@ -87,7 +86,7 @@ Result<void> exec_script(RunArguments arguments) {
                                         {"without_spare", arguments.without_spare}});
   ::setenv("TESON_ACTOR_HOSTS", wanted.c_str(), 1);
   std::string path = data::python_package_parent().string();
-  if (const char* others = std::getenv("PYTHONPATH"); others != nullptr && *others != '\0')
+  if (const std::string others = cluster::variable("PYTHONPATH"); !others.empty())
     path = fmt::format("{}:{}", others, path);
   ::setenv("PYTHONPATH", path.c_str(), 1);
   ::setenv("PYTHONUNBUFFERED", "1", 0);

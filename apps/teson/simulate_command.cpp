@@ -11,6 +11,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/console/live_line.h"
 #include "teson/console/terminal_text.h"
@@ -53,8 +54,8 @@ std::string percent(double rate) {
 std::string describe(const Job& job) {
   const double hours = hours_between_failures(job);
   return fmt::format(
-      "{} host{}, of which {} fail in an hour: a failure every {}", job.hosts,
-      job.hosts == 1 ? "" : "s", percent(job.failures.rate),
+      "{}, of which {} fail in an hour: a failure every {}", counted(job.hosts, "host"),
+      percent(job.failures.rate),
       hours < 1 ? fmt::format("{:.1f} min", 60 * hours) : fmt::format("{:.2f} h", hours));
 }
 
@@ -87,12 +88,11 @@ Result<void> learn(SimulateArguments& arguments) {
   arguments.failures = fitted->model;
   if (!arguments.hosts) arguments.hosts = history->hosts;
   const auto& model = fitted->model;
-  fmt::print(
-      "{} failure{} in {}: {} of the hosts fail in an hour ({} to {}), {:.1f} at one blow{}\n",
-      history->failures.size(), history->failures.size() == 1 ? "" : "s",
-      console::format_seconds(3600 * history->hours), percent(model.rate),
-      percent(fitted->rate.low), percent(fitted->rate.high), model.burst,
-      fitted->shape_is_known ? fmt::format("; shape {:.2f}", model.shape) : "");
+  fmt::print("{} in {}: {} of the hosts fail in an hour ({} to {}), {:.1f} at one blow{}\n",
+             counted(history->failures.size(), "failure"),
+             console::format_seconds(3600 * history->hours), percent(model.rate),
+             percent(fitted->rate.low), percent(fitted->rate.high), model.burst,
+             fitted->shape_is_known ? fmt::format("; shape {:.2f}", model.shape) : "");
   return {};
 }
 

@@ -3,7 +3,6 @@
 #include <cctype>
 #include <cerrno>
 #include <cstdlib>
-#include <filesystem>
 #include <map>
 #include <memory>
 #include <string>
@@ -16,6 +15,8 @@
 #include <unistd.h>
 
 #include "apps/teson/session_arguments.h"
+#include "teson/base/append.h"
+#include "teson/base/argv.h"
 #include "teson/base/hash.h"
 #include "teson/base/parse_number.h"
 #include "teson/cluster/resolve/resolve.h"
@@ -62,8 +63,7 @@ struct TorchrunArguments : SessionArguments {
 };
 
 Failure unsupported(std::string_view what, std::string_view remedy) {
-  return fail(ErrorKind::invalid,
-              fmt::format("`teson torchrun` does not support {}; {}", what, remedy));
+  return fail(ErrorKind::invalid, "`teson torchrun` does not support {}; {}", what, remedy);
 }
 
 // As argparse: an exact name, or the unique one that begins so.
@@ -225,10 +225,9 @@ Result<void> translate(const CLI::App& command, const std::vector<std::string>& 
       options += fmt::format("--{}{} ", name, option->get_items_expected_min() > 0 ? "=" : "");
   }
   std::vector<std::string> words = data::python_command("teson.torchrun.launchers");
-  words.insert(words.end(), {cluster::program_folder() / "teson", options});
-  words.insert(words.end(), given.begin(), given.end());
-  std::vector<char*> pointers(words.size() + 1);
-  std::ranges::transform(words, pointers.begin(), [](std::string& word) { return word.data(); });
+  append(words, {cluster::program_folder() / "teson", options});
+  append(words, given);
+  const std::vector<char*> pointers = argv_of(words);
   ::execvp(pointers.front(), pointers.data());
   return fail_errno(fmt::format("start '{}' (TESON_PYTHON)", words.front()), errno);
 }

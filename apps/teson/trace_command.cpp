@@ -7,6 +7,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
+#include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/cluster/admin_client.h"
 
@@ -28,14 +29,13 @@ std::string describe(std::string_view trace) {
   constexpr std::string_view mark = R"("cat":"handler")";
   for (auto at = trace.find(mark); at != std::string_view::npos; at = trace.find(mark, at + 1))
     ++handlers;
-  return fmt::format("{} message{} handled", handlers, handlers == 1 ? "" : "s");
+  return fmt::format("{} handled", counted(handlers, "message"));
 }
 
 Result<void> run(const TraceArguments& arguments) {
   const auto request = nlohmann::json{{"what", "trace"}, {"seconds", arguments.seconds}}.dump();
-  const auto wait = std::chrono::duration<double>(arguments.seconds + extra_seconds);
-  TESON_TRY(const std::string trace,
-            cluster::ask_admin(arguments.run, request, std::chrono::duration_cast<Duration>(wait)));
+  const auto wait = from_seconds(arguments.seconds + extra_seconds);
+  TESON_TRY(const std::string trace, cluster::ask_admin(arguments.run, request, wait));
   if (arguments.output == "-") {
     fmt::print("{}\n", trace);
     return {};

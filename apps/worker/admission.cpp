@@ -15,6 +15,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/clock.h"
+#include "teson/base/contains.h"
 #include "teson/base/parse_number.h"
 #include "teson/base/thread.h"
 #include "teson/engine/device/nccl_api.h"
@@ -68,16 +69,15 @@ Result<void> check_gpus(int wanted) {
       checked = check_gpu({any.type(), number});
     } catch (const c10::Error& error) {
       const std::string_view text = error.what_without_backtrace();
-      if (text.find("out of memory") != std::string_view::npos) continue;  // another job fills it
+      if (contains(text, "out of memory")) continue;  // another job fills it
       checked = fail(ErrorKind::failed, std::string(text.substr(0, text.find('\n'))));
     }
     if (!checked) return fail(checked.error().in(fmt::format("GPU {}", int{number})));
     ++usable;
   }
   if (usable >= wanted) return {};
-  return fail(ErrorKind::failed,
-              fmt::format("expected {} GPUs, found {}{}", wanted, int{count},
-                          usable < count ? fmt::format(", {} of them full", count - usable) : ""));
+  return fail(ErrorKind::failed, "expected {} GPUs, found {}{}", wanted, int{count},
+              usable < count ? fmt::format(", {} of them full", count - usable) : "");
 }
 
 Result<void> open_nccl() {
@@ -97,12 +97,12 @@ Result<void> open_nccl() {
   }
   if (comm != nullptr) (void)api.comm_abort(comm);
   if (state == NcclApi::success) return {};
-  return fail(ErrorKind::failed, fmt::format("{}: {}", api.name(), api.get_error_string(state)));
+  return fail(ErrorKind::failed, "{}: {}", api.name(), api.get_error_string(state));
 }
 
 // A script may bring a torch that can use these GPUs.
 bool is_fault_of_libtorch(const Error& error) {
-  const auto has = [&](const char* part) { return error.message.find(part) != std::string::npos; };
+  const auto has = [&](const char* part) { return contains(error.message, part); };
   return has("needs driver") || has("no kernel image") || has("invalid device function") ||
          (has("for CPUs only") && std::getenv("TESON_DEVICE_PLUGIN") == nullptr);
 }

@@ -3,7 +3,6 @@
 #include <csignal>
 #include <cstdio>
 #include <map>
-#include <vector>
 
 #include <ATen/ops/empty.h>
 #include <sys/prctl.h>

@@ -91,7 +91,7 @@ Result<void> time_collectives(comm::Communicator& peers) {
     TESON_TRY_VOID(measure(gather, [&] { return collectives.all_gather(floats, cuts, true); }));
     TESON_TRY_VOID(measure(scatter, [&] { return collectives.reduce_scatter(floats, cuts); }));
     if (!own.eq(size * (rank + 1)).all().item<bool>())
-      return fail(ErrorKind::failed, fmt::format("rank {} received wrong data", rank));
+      return fail(ErrorKind::failed, "rank {} received wrong data", rank);
   }
   const double sent_gb = 1e-9 * static_cast<double>(data.nbytes()) * (size - 1) / size;
   if (rank == 0) {

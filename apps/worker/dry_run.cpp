@@ -1,7 +1,6 @@
 #include "apps/worker/dry_run.h"
 
 #include <algorithm>
-#include <filesystem>
 #include <map>
 #include <set>
 #include <tuple>
@@ -11,6 +10,7 @@
 #include <nlohmann/json.hpp>
 
 #include "apps/worker/captured_llama.h"
+#include "teson/base/file_exists.h"
 #include "teson/engine/device/device_store.h"
 #include "teson/engine/exported/exported_engine.h"
 #include "teson/engine/parallel/model_split.h"
@@ -66,9 +66,8 @@ StageNeeds needs_of(graph::StageGraphs& rank, int in_flight,
 
 // Only a GPU's evaluator is planned. A Python model may have nothing to evaluate.
 Result<std::int64_t> evaluation_bytes(const job::Config& config, const std::string& folder) {
-  std::error_code code;
-  if (!folder.empty() && (config.train.device != job::DeviceKind::cuda ||
-                          !std::filesystem::exists(folder + "/evaluation.json", code)))
+  if (!folder.empty() &&
+      (config.train.device != job::DeviceKind::cuda || !file_exists(folder + "/evaluation.json")))
     return 0;
   TESON_TRY(auto forward, capture_pass(config, folder, /*training=*/false));
   TESON_TRY_VOID(engine::optimize(forward.graph, config.train));

@@ -15,6 +15,7 @@
 #include <nlohmann/json.hpp>
 
 #include "apps/worker/exit_status.h"
+#include "teson/base/contains.h"
 #include "teson/base/error.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/bpe.h"
@@ -214,7 +215,7 @@ Result<void> generate(const std::vector<std::string>& arguments) {
   TESON_TRY_VOID(continue_prompt(*source, prompt, options, [&](std::int64_t token) {
     output.add(std::exchange(unshown, {}));
     const auto id = static_cast<data::TokenId>(token);
-    if (std::ranges::find(stops, id) != stops.end()) return false;
+    if (contains(stops, id)) return false;
     text = decoder.add(id);
     return text && output.add(*text);
   }));

@@ -40,8 +40,4 @@ void call_python(Function function, Args... args) {
 
 std::shared_ptr<actor::DynamicHandler> python_handler(std::uint64_t actor);
 
-inline Duration to_duration(double seconds) {
-  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-}
-
 }  // namespace teson::python

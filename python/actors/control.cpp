@@ -30,7 +30,7 @@ Result<Json> start_owner(const Json& request) {
     call_python(callbacks.failed, proc, actor, report.c_str());
   };
   auto opened = Owner::open(request.at("folder").get<std::string>(), request.at("script"),
-                            request.at("secret"), to_duration(request.at("heartbeat")), failed);
+                            request.at("secret"), from_seconds(request.at("heartbeat")), failed);
   if (!opened && opened.error().kind == ErrorKind::overloaded) return Json(false);
   if (!opened) return Failure(std::move(opened).error());
   main_owner = opened->release();
@@ -77,7 +77,7 @@ Result<Json> host_actor(const Json& request) {
 
 /// Returns whether the actor has ended in time.
 Result<Json> stop_actor(const Json& request) {
-  return Json(actors->stop(request.at("actor"), to_duration(request.at("seconds"))).has_value());
+  return Json(actors->stop(request.at("actor"), from_seconds(request.at("seconds"))).has_value());
 }
 
 Result<Json> launch(const Json& request) {
@@ -89,7 +89,7 @@ Result<Json> launch(const Json& request) {
       .encrypt = request.value("encrypt", false),
       .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
       .gpus_per_node = request.value("gpus_per_node", 0)};
-  const SparePolicy policy{.timeout = to_duration(request.value("spare_timeout", 60.0)),
+  const SparePolicy policy{.timeout = from_seconds(request.value("spare_timeout", 60.0)),
                            .may_share = request.value("without_spare", "share") == "share"};
   TESON_TRY(const auto launched,
             main_owner->launch(wanted, policy, request.at("programs").get<std::string>(),
@@ -124,7 +124,7 @@ Result<Json> stop_procs(const Json& request) {
 }
 
 Result<Json> close_owner(const Json& request) {
-  main_owner->close(to_duration(request.at("seconds")));
+  main_owner->close(from_seconds(request.at("seconds")));
   // An agent may still connect, and the I/O thread would use OpenSSL while exit() frees its state.
   // The newest exit handler runs first.
   std::atexit([] { main_owner->system().loop().stop(); });

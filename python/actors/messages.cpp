@@ -99,7 +99,7 @@ TESON_EXPORT Call* teson_actor_call(const std::uint64_t* target, const void* dat
 
 /// Returns whether something arrived in time. It is valid until the call is used again.
 TESON_EXPORT bool teson_actor_next(Call* call, double seconds, Arrival* arrival) {
-  auto next = call->replies.next(now() + to_duration(seconds));
+  auto next = call->replies.next(now() + from_seconds(seconds));
   if (!next) return false;
   if (next->reply) {
     *arrival = {next->rank, next->reply->data(), next->reply->size(), 0};

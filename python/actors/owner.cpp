@@ -11,6 +11,7 @@
 #include <fcntl.h>
 #include <fmt/format.h>
 
+#include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/base/random.h"
 #include "teson/cluster/admin_client.h"
@@ -31,7 +32,7 @@ constexpr int proc_heartbeat_factor = 10;
 constexpr const char* heartbeat_advice = "; if it is only slow, raise `teson run --heartbeat`";
 
 void say(const std::string& line) {
-  console::tell(fmt::format("teson: {}\n", line));
+  console::tell("teson: {}\n", line);
 }
 
 void stop_together(const Meshes& meshes, Duration grace) {
@@ -76,7 +77,7 @@ Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::st
   const fs::path mark = folder / cluster::script_file_name;
   std::error_code code;
   if (!fs::is_empty(folder, code) && !fs::is_regular_file(mark, code))
-    return fail(ErrorKind::invalid, fmt::format("'{}' holds other files", folder.string()));
+    return fail(ErrorKind::invalid, "'{}' holds other files", folder.string());
   TESON_TRY_VOID(open_file(mark, O_WRONLY | O_CREAT));
   TESON_TRY(auto lock, job::RunLock::take(folder, "lock", folder, "use another folder"));
   TESON_TRY_VOID(write_file_atomic(mark, script + "\n"));
@@ -107,10 +108,9 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
   if (wanted.count == 0) wanted.count = std::max(given - wanted.spares, 1);
   const bool has_launcher = !wanted.names.empty() || wanted.uses_allocation();
   if (has_launcher && wanted.count + wanted.spares > given) {
-    return fail(
-        ErrorKind::invalid,
-        fmt::format("--nodes {} and --spares {} are more than the {} of --hosts or this SLURM job",
-                    wanted.count, wanted.spares, given));
+    return fail(ErrorKind::invalid,
+                "--nodes {} and --spares {} are more than the {} of --hosts or this SLURM job",
+                wanted.count, wanted.spares, given);
   }
   if (has_launcher) wanted.spares = given - wanted.count;
   wanted.from_here = !has_launcher && wanted.listen.empty();
@@ -139,8 +139,7 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
   };
   TESON_TRY(const auto address,
             system_.listen({.address = bind, .secret = secret_, .on_joined = joined}));
-  say(fmt::format("waiting for {} host{} at {}", wanted.count, wanted.count == 1 ? "" : "s",
-                  address.to_string()));
+  say(fmt::format("waiting for {} at {}", counted(wanted.count, "host"), address.to_string()));
   auto commands = cluster::agent_commands(wanted, paths_, paths_.dir.stem().string(),
                                           address.to_string() + " " + secret_, programs);
   launchers_ = std::make_unique<cluster::Agents>(std::move(commands), say, [this] {

@@ -19,6 +19,7 @@ class MergePlan {
   /// skipped. `invalid` if nodes overlap, lie outside the tree, or there is none.
   static Result<MergePlan> along_tree(std::span<const TreeNode> nodes, int lanes);
 
+  int terms() const { return terms_; }
   /// out[i] = the sum of terms[·][i]. `out` may be the same buffer as one of the terms, not overlap
   /// one otherwise. Returns early, with `out` unfinished, soon after `stop` becomes true.
   void run(std::span<const float* const> terms, float* out, std::size_t elements,

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include <fmt/format.h>
+
 #include "teson/base/check.h"
 #include "teson/data/bpe_tables.h"
 
@@ -75,6 +77,18 @@ Result<std::vector<TokenId>> Tokenizer::encode(std::string_view text) const {
   std::vector<TokenId> ids;
   TESON_TRY_VOID(Encoder(*this).encode(text, ids));
   return ids;
+}
+
+Result<std::string> Tokenizer::decode(std::span<const TokenId> ids) const {
+  std::string text;
+  for (const TokenId id : ids) {
+    if (id >= tables_->bytes.size()) {
+      return fail(ErrorKind::invalid, fmt::format("token {} is outside the vocabulary of {} tokens",
+                                                  id, tables_->bytes.size()));
+    }
+    text += tables_->bytes[id];
+  }
+  return text;
 }
 
 }  // namespace teson::data

@@ -95,6 +95,9 @@ class Tokenizer {
 
   /// See Encoder::encode. Makes an Encoder for the call: keep one for many texts.
   Result<std::vector<TokenId>> encode(std::string_view text) const;
+  /// The bytes, added tokens by name. Gives back what was encoded, but for what a normalizer
+  /// changed and a space that was put before it. `invalid` for an id outside the vocabulary.
+  Result<std::string> decode(std::span<const TokenId> ids) const;
 
  private:
   friend class Encoder;

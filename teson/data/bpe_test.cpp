@@ -9,7 +9,6 @@
 #include "teson/base/test_folder.h"
 #include "teson/data/builtin.h"
 #include "teson/data/pretokenizer.h"
-#include "teson/data/testing/decode.h"
 
 namespace teson::data {
 namespace {
@@ -222,7 +221,7 @@ TEST(Bpe, gives_back_any_bytes) {
     }
     std::vector<TokenId> ids;
     ASSERT_TRUE(encoder.encode(bytes, ids));
-    ASSERT_EQ(decode(tokenizer, ids), bytes);
+    ASSERT_EQ(*tokenizer.decode(ids), bytes);
     ASSERT_EQ(ids, *tokenizer.encode(bytes));  // with and without what the encoder remembers
   }
   EXPECT_TRUE(tokenizer.encode("")->empty());
@@ -231,7 +230,7 @@ TEST(Bpe, gives_back_any_bytes) {
 TEST(Bpe, encodes_one_word_of_a_million_letters) {
   const Tokenizer tokenizer = learn(builtin_text(), 512);
   const std::string word(1'000'000, 'a');
-  EXPECT_EQ(decode(tokenizer, *tokenizer.encode(word)), word);
+  EXPECT_EQ(*tokenizer.decode(*tokenizer.encode(word)), word);
 }
 
 TEST(Bpe, keeps_tokens_within_their_bound_on_monotonous_text) {
@@ -254,7 +253,8 @@ TEST(Bpe, never_makes_a_special_token_out_of_text) {
   EXPECT_THAT(ids, ::testing::Each(::testing::Lt(tokenizer.end_of_text())));
   EXPECT_EQ(tokenizer.end_of_text(), 511u);
   EXPECT_EQ(tokenizer.bytes_of(511), "<|endoftext|>");
-  EXPECT_EQ(decode(tokenizer, std::vector<TokenId>{65, 511}), "A<|endoftext|>");
+  EXPECT_EQ(*tokenizer.decode(std::vector<TokenId>{65, 511}), "A<|endoftext|>");
+  EXPECT_EQ(tokenizer.decode(std::vector<TokenId>{512}).error().kind, ErrorKind::invalid);
 }
 
 TEST(Bpe, learning_can_be_stopped_and_refuses_impossible_sizes) {

@@ -4,7 +4,6 @@
 
 #include "teson/base/check.h"
 #include "teson/data/bpe.h"
-#include "teson/data/testing/decode.h"
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   using teson::data::Tokenizer;
@@ -13,6 +12,6 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     (void)parsed->encode(text);
   static const Tokenizer tokenizer =
       Tokenizer::from_merges(std::vector<teson::data::Merge>{{101, 32}, {32, 116}, {257, 104}});
-  TESON_CHECK(decode(tokenizer, *tokenizer.encode(text)) == text);
+  TESON_CHECK(*tokenizer.decode(*tokenizer.encode(text)) == text);
   return 0;
 }

@@ -7,7 +7,6 @@
 #include "teson/data/bpe.h"
 #include "teson/data/byte_text.h"
 #include "teson/data/normal_form.h"
-#include "teson/data/testing/decode.h"
 
 namespace teson::data {
 namespace {
@@ -117,7 +116,7 @@ TEST(TokenizerJson, finds_added_tokens_but_never_special_ones) {
   const Tokenizer tokenizer = read(json);
   EXPECT_THAT(*tokenizer.encode("ab<t>ab<t>><s>"), ElementsAre(256, 260, 256, 261, '<', 's', '>'));
   EXPECT_THAT(*tokenizer.encode("é<t>"), ElementsAre(0xC3, 0xA9, 260));
-  EXPECT_EQ(decode(tokenizer, std::vector<TokenId>{262, 256}), "<s>ab");
+  EXPECT_EQ(*tokenizer.decode(std::vector<TokenId>{262, 256}), "<s>ab");
 }
 
 TEST(TokenizerJson, encodes_what_is_no_utf8_byte_by_byte) {
@@ -200,7 +199,7 @@ TEST(TokenizerJson, of_characters_falls_back_to_bytes_and_puts_a_space_before_te
   EXPECT_THAT(*tokenizer.encode("aé語"), ElementsAre(302, 303, 0xE8 + 1, 0xAA + 1, 0x9E + 1));
   EXPECT_THAT(*tokenizer.encode(" a▁a"), ElementsAre(302, 302));
   EXPECT_THAT(*tokenizer.encode("\xE9"), ElementsAre(0xE9 + 1));
-  EXPECT_EQ(decode(tokenizer, *tokenizer.encode("aé 語\n")), " aé 語\n");
+  EXPECT_EQ(*tokenizer.decode(*tokenizer.encode("aé 語\n")), " aé 語\n");
   Encoder encoder(tokenizer);
   std::vector<TokenId> ids;
   ASSERT_TRUE(encoder.encode("a", ids, Before::text));

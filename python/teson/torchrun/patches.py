@@ -78,7 +78,7 @@ LIGHTNING = Dependency(
     },
     purpose="Resumes `fit`, sees its saves, and lets Lightning start its own processes.",
 )
-_MANAGER = "save= load= _should_save= _find_load_step _flattened_model_states_sd"
+_MANAGER = "save= load= _should_save= _find_load_step _flattened_model_states_sd folder="
 TITAN = Dependency(
     "torchtitan",
     "0.2 to 0.4",
@@ -89,6 +89,30 @@ TITAN = Dependency(
         "torchtitan.experiments.torchft.checkpoint:FTCheckpointManager": "_ft_save=",
     },
     purpose="Saves on request, and takes and loads snapshots.",
+)
+SHARDS = Dependency(
+    "torch",
+    "2.13",
+    {
+        "torch.distributed.checkpoint": "_nested_dict _traverse",
+        "torch.distributed.checkpoint.state_dict_saver": "_stateful_to_state_dict",
+        "torch.distributed.checkpoint.state_dict_loader": "_load_state_dict=",
+    },
+    purpose="Lets each rank of torchtitan write and load its part of a snapshot alone.",
+)
+COMPILE_CACHES = SHARDS._replace(
+    names={
+        "torch.compiler._cache:CacheArtifactManager": "_seen_artifacts",
+        "torch._inductor.codecache:FxGraphCache": "_get_tmp_dir=",
+        "torch._functorch._aot_autograd.autograd_cache:AOTAutogradCache": "_get_tmp_dir=",
+    },
+    purpose="After a restart, gives each rank the compiled graphs that it used before.",
+)
+MEGATRON = Dependency(
+    "megatron-core",
+    "0.21",
+    {"megatron.training.training": "train= checkpoint_and_decide_exit= save_checkpoint_and_time="},
+    purpose="Has Megatron-LM save on request.",
 )
 TORCHFT = Dependency(
     "torchft",

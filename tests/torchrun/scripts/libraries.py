@@ -144,7 +144,12 @@ def torchtitan():
     from torchtitan.models.llama3 import llama3_args
     from torchtitan.train import Trainer
 
-    vars(llama3_args["debugmodel"]).update(n_layers=1, dim=64, vocab_size=128)
+    layers = int(os.environ.get("LAYERS", 1))
+    vars(llama3_args["debugmodel"]).update(n_layers=layers, dim=64, vocab_size=128)
+    shards = sys.modules.get("teson.torchrun.snapshots.shards")
+    if shards and "JOINT_SNAPSHOTS" in os.environ:  # as release 0.4.0 wrote them
+        dcp = torch.distributed.checkpoint
+        shards.save = lambda state, folder: dcp.save(state, checkpoint_id=folder)
     if "--fault_tolerance.enable" in sys.argv:
         from torchtitan.experiments.ft.train import FTTrainer as Trainer
 

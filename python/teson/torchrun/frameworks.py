@@ -1,4 +1,4 @@
-"""Adapts Lightning, torchtitan and torchft. hf_trainer.py does the same for transformers.
+"""Adapts Lightning, torchtitan and torchft. hf_trainer.py adapts transformers.
 
 An adapter makes its framework resume from its own checkpoints, and save on request. Lightning is
 never asked to save, since it repeats an epoch's data after a save within that epoch. A *stage* is
@@ -12,7 +12,7 @@ import inspect
 import os
 import signal
 import threading
-from typing import Any
+from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.common.file_events import muted
@@ -22,6 +22,7 @@ from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import Work, is_left_alone, is_other_work
 from teson.torchrun.saves import Saves
 from teson.torchrun.snapshots import titan as titan_snapshots
+from teson.torchrun.snapshots.compile_caches import CompileCaches
 
 
 def begin_stage(saves: Saves) -> list[str]:
@@ -216,7 +217,8 @@ def _let_torchft_survive(saves: Saves, module: Any) -> None:
         return future
 
 
-ADAPTERS = {
+ADAPTERS: dict[str, Callable[[Saves, Any], object]] = {
+    "torch._functorch._aot_autograd.autograd_cache": CompileCaches,
     "torchft.ddp": _let_torchft_survive,
     "torchft.manager": _adapt_torchft,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,

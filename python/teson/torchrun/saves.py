@@ -92,7 +92,7 @@ class Saves:
         self._searches = link.rank == 0
         self._logs: set[str] = set()  # paths and families of files that are no checkpoints
         self._last_families: set[str] = set()
-        steps.on_step = self._on_step
+        steps.on_step.append(self._on_step)
         file_events.listen(lambda event: self.observe(self._on_event, event))
 
     def observe(self, method: Callable[..., Any], *arguments: Any) -> Any:

@@ -98,7 +98,7 @@ class Steps:
         self.count = 0  # the steps that this process has made
         # Whether the script has made a torchft Manager. torchtitan imports torchft even without.
         self.has_manager = False
-        self.on_step: Callable[[], None] = lambda: None  # called just before a step is reported
+        self.on_step: list[Callable[[], None]] = []  # called just before a step is reported
         self._link = link
         self.passes = Passes(link, self._on_model)
         # The units of each optimizer, by the id of the unit's first parameter.
@@ -343,7 +343,8 @@ class Steps:
         return step
 
     def _report(self, fingerprint: messages.Step) -> None:
-        self._link.guarded(self.on_step)
+        for hook in self.on_step:
+            self._link.guarded(hook)
         self.count += 1
         now = time.monotonic()
         fingerprint.step = self.count

@@ -1,4 +1,4 @@
-"""Adapts Lightning, torchtitan and torchft. hf_trainer.py adapts transformers.
+"""Adapts Lightning, torchtitan, Megatron-LM and torchft. hf_trainer.py adapts transformers.
 
 An adapter makes its framework resume from its own checkpoints, and save on request. Lightning is
 never asked to save, since it repeats an epoch's data after a save within that epoch. A *stage* is
@@ -168,6 +168,53 @@ def _ignore_titans_positions(saves: Saves, module: Any) -> None:
             patches.TITAN.wrap(f"{module.__name__}:{name}._ft_save")(save_position)
 
 
+def _adapt_megatron(saves: Saves, module: Any) -> None:
+    """Adds saves on request. Megatron-LM finds its newest checkpoint by itself.
+
+    It keeps every persistent checkpoint, and loads non-persistent ones only if their type is set.
+    So the timer asks only if that type is "global": local checkpoints are lost with their node.
+    """
+    if not hasattr(module, "checkpoint_and_decide_exit"):  # This is older than Megatron Core 0.10.
+        return
+    link = saves.link
+    saved_iteration = None
+
+    def is_non_persistent() -> bool:
+        return bool(module.get_args().non_persistent_ckpt_type == "global")
+
+    @patches.MEGATRON.wrap(f"{module.__name__}:train")
+    def train(plain: Original, *args: Any, **keywords: Any) -> Any:
+        if module.get_args().save and not module.get_args().no_save_optim:
+            offer_saves(link, by_script=is_non_persistent())
+        try:
+            return plain(*args, **keywords)
+        finally:
+            withdraw_saves(link)
+
+    @patches.MEGATRON.wrap(f"{module.__name__}:save_checkpoint_and_time")
+    def save(plain: Original, iteration: int, *args: Any, **keywords: Any) -> Any:
+        nonlocal saved_iteration
+        saved_iteration = iteration
+        return plain(iteration, *args, **keywords)
+
+    @patches.MEGATRON.wrap(f"{module.__name__}:checkpoint_and_decide_exit")
+    def after_step(plain: Original, *args: Any, **keywords: Any) -> Any:
+        is_requested = link.should_save()
+        should_exit = plain(*args, **keywords)
+        if is_requested:
+            arguments = inspect.signature(plain).bind(*args, **keywords).arguments
+            # An asynchronous save counts only once it is finalized. Until then, a non-persistent
+            # save would delete the last complete one.
+            module.maybe_finalize_async_save(blocking=True)
+            if arguments["iteration"] != saved_iteration:
+                module.save_checkpoint_and_time(
+                    non_persistent_ckpt=is_non_persistent(), **arguments
+                )
+                module.maybe_finalize_async_save(blocking=True)
+            link.send(messages.Saved(step=saves.steps.count))
+        return should_exit
+
+
 def _adapt_torchft(saves: Saves, module: Any) -> None:
     job = saves.link.job
 
@@ -219,6 +266,7 @@ def _let_torchft_survive(saves: Saves, module: Any) -> None:
 
 ADAPTERS: dict[str, Callable[[Saves, Any], object]] = {
     "torch._functorch._aot_autograd.autograd_cache": CompileCaches,
+    "megatron.training.training": _adapt_megatron,
     "torchft.ddp": _let_torchft_survive,
     "torchft.manager": _adapt_torchft,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,

@@ -139,7 +139,10 @@ typing.override = lambda method: method  # Megatron Core asks for Python 3.12.
 sys.modules["apex.optimizers"] = SimpleNamespace(FusedAdam=FusedAdam, FusedSGD=torch.optim.SGD)
 for kernels in ("transformer.moe.ops.paged_stash", "ssm.ops.common.causal_conv1d_varlen"):
     sys.modules[f"megatron.core.{kernels}"] = Mock()  # They need Triton.
-shims.kill_at_step(13)
-train(*build())
-dist.barrier()
-dist.destroy_process_group()
+for layers in ("models.hybrid.hybrid_layer_specs", "post_training.modelopt.hybrid.model_specs"):
+    sys.modules[f"megatron.core.{layers}"] = Mock()  # So does Mamba, which Megatron-LM imports.
+if __name__ == "__main__":
+    shims.kill_at_step(13)
+    train(*build())
+    dist.barrier()
+    dist.destroy_process_group()

@@ -1,6 +1,8 @@
 """A loop that calls teson.should_save() saves on request. The reference is real torchrun."""
 
+import random
 import signal
+import time
 
 import pytest
 from harness import wait_until
@@ -32,10 +34,14 @@ def newest_step(run):
 
 @pytest.mark.parametrize(
     "kind",
-    [pytest.param("ddp", marks=pytest.mark.slow), pytest.param("fsdp", marks=pytest.mark.soak)],
+    [
+        pytest.param("ddp", marks=pytest.mark.slow),
+        pytest.param("fsdp", marks=pytest.mark.soak),
+        pytest.param("fsdp async", marks=pytest.mark.soak),
+    ],
 )
 def test_a_preemption_loses_no_step(case, kind):
-    words = [*TWO, "--snapshots=off", ASKING, "out", 300, kind]
+    words = [*TWO, "--snapshots=off", ASKING, "out", 300, *kind.split()]
     run = start_slowly(case, *words)
     done = newest_step(run)
     run.signal_all(signal.SIGTERM)
@@ -45,7 +51,7 @@ def test_a_preemption_loses_no_step(case, kind):
 
     (case.folder / "slow").unlink()
     run = expect(start(case, *words), 0, f"from step {saved} ({MATCHES}")
-    plain = torchrun(case, *TWO, ASKING, "plain", 300, kind, PYTHONPATH=PACKAGE)
+    plain = torchrun(case, *TWO, ASKING, "plain", 300, *kind.split(), PYTHONPATH=PACKAGE)
     assert weights(run.text()) == weights(plain)
     assert not list((case.folder / "plain").iterdir()), "under torchrun, the call is false"
 
@@ -76,6 +82,23 @@ def test_the_ranks_agree_on_200_requests_of_the_timer(case):
     expect(run, 1, "stopped")
     assert asked(case, 0)[:200] == asked(case, 1)[:200]
     assert "should_save" not in run.text() and "no snapshots" not in run.text()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_the_ranks_agree_on_200_requests_at_random_moments(case, kind):
+    run = start(case, *TWO, "--snapshots=off", ASKING, "out", ENDLESS, "uneven", kind)
+    run.wait_step(3, 300)
+    draw = random.Random(kind)
+    deadline = time.monotonic() + 600
+    while len(asked(case, 0)) < 200:
+        assert run.process.poll() is None and time.monotonic() < deadline, run.text()[-4000:]
+        time.sleep(draw.uniform(0, 0.15))
+        run.process.send_signal(signal.SIGUSR1)
+    run.process.terminate()
+    expect(run, 1, "stopped")
+    assert asked(case, 0) == asked(case, 1) and "should_save" not in run.text()
+    assert sorted(int(each.name) for each in (case.folder / "out").iterdir()) == asked(case, 0)
 
 
 @pytest.mark.soak

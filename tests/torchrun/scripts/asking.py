@@ -29,8 +29,24 @@ def state():
     return dict(zip(("model", "optimizer"), get_state_dict(net, optimizer)))
 
 
+class SlowWriter(dcp.FileSystemWriter):
+    def write_data(self, *args):
+        time.sleep(3)  # Training goes on for many steps.
+        return super().write_data(*args)
+
+
+saving = None
+group = dist.new_group()
+
+
 def save(step):
-    if "fsdp" in words:
+    global saving
+    if "async" in words:
+        if saving:
+            saving.result()
+        writer = SlowWriter(f"{out}/{step}")
+        saving = dcp.async_save(state(), storage_writer=writer, process_group=group)
+    elif "fsdp" in words:
         dcp.save(state(), checkpoint_id=f"{out}/{step}")
     elif rank == 0:
         torch.save(state(), f"{out}/{step}")

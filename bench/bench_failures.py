@@ -5,6 +5,9 @@ Its passes sleep, and its storage takes 50 MB/s. It saves every five minutes, an
 often. The sides of a part mostly sleep, so they run together, shifted so that their restarts seldom
 meet. Each restart still slows the others' steps, so `teson launch`, which loses least, has a part
 of its own.
+
+The part `loop` runs a plain DDP loop instead. Under torchrun it saves at its best interval, and
+under Tesón only when `teson.should_save()` is true.
 """
 
 # mypy: allow-untyped-calls
@@ -30,11 +33,17 @@ from bench_fsdp import HERE, OWN, figure, report
 
 # isort: split
 from harness import TESON  # type: ignore[import-not-found]
+from interpreter import PACKAGE  # type: ignore[import-not-found]
 from launching import ENVIRONMENT, PYTHON, read_lines
 
 PEER = "torchrun"
 PEER_AT_BEST = "torchrun_at_best_interval"
-PARTS = {"torchrun": (PEER, PEER_AT_BEST, "teson_torchrun"), "launch": (PEER, "teson_launch")}
+ASKING = "teson_should_save"
+PARTS = {
+    "torchrun": (PEER, PEER_AT_BEST, "teson_torchrun"),
+    "launch": (PEER, "teson_launch"),
+    "loop": (PEER_AT_BEST, ASKING),
+}
 PASS_SECONDS = 5
 WRITE_SECONDS = 2  # 100 MB
 SHIFT_SECONDS = 20
@@ -62,19 +71,26 @@ class Side:
         self._folder = folder / name
         self._asked = asked
         self._kills: list[float] = []
-        best = math.sqrt(2 * WRITE_SECONDS * asked.period)
-        self._save_steps = round((best if name == PEER_AT_BEST else asked.period) / PASS_SECONDS)
+        self._is_loop = folder.name == "loop"
+        self._pass_seconds: float = asked.loop_pass if self._is_loop else PASS_SECONDS
+        self._write_seconds: float = asked.loop_save if self._is_loop else WRITE_SECONDS
+        best = math.sqrt(2 * self._write_seconds * asked.period)
+        interval = best if name == PEER_AT_BEST else asked.period
+        self._save_steps = 10**9 if name == ASKING else round(interval / self._pass_seconds)
 
     def _command(self) -> list[Any]:
         own = [f"--run-dir={self._folder}/run", f"--set=model.python={PYTHON}"]
         ranks = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
         launcher = [PYTHON, "-m", "torch.distributed.run", "--max-restarts=99", *ranks]
-        if self.name == "teson_torchrun":
+        if self.name in ("teson_torchrun", ASKING):
             launcher = [TESON, "torchrun", *own, *ranks]
         if self.name == "teson_launch":
             launcher = [TESON, "launch", *own, "--replicas=2", "--lanes=2"]
-        script = HERE / "peers/pytorch/sleeping_trainer.py"
-        return [*launcher, script, self._folder, str(self._save_steps), str(PASS_SECONDS)]
+        words = [self._folder, str(self._save_steps), str(self._pass_seconds)]
+        if self._is_loop:
+            words.append(str(self._write_seconds))
+        script = "sleeping_loop.py" if self._is_loop else "sleeping_trainer.py"
+        return [*launcher, HERE / "peers/pytorch" / script, *words]
 
     def _read_steps(self) -> list[Step]:
         lines = map(str.split, (self._folder / "times").read_text().splitlines())
@@ -95,6 +111,8 @@ class Side:
         (self._folder / "times").touch()
         env = os.environ | ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "lo"}
         del env["TESON_STANDBY_SECONDS"]
+        if self._is_loop:
+            env["PYTHONPATH"] = str(PACKAGE)
         env["LD_PRELOAD"] = str(self._folder.parents[1] / "slow.so")
         env["SLOW_STORAGE"] = str(self._folder)
         # With its agent's store, a restarted worker may read the address of its predecessor.
@@ -104,11 +122,11 @@ class Side:
         try:
             # One kill is not counted, since Tesón presumes one a day until it has seen any.
             worker = self._wait_for_second_worker(job)
-            time.sleep(2 * PASS_SECONDS + WRITE_SECONDS)
+            time.sleep(2 * self._pass_seconds + self._write_seconds)
             os.kill(worker, signal.SIGKILL)
             time.sleep(1)
             self._wait_for_second_worker(job)
-            time.sleep(2 * PASS_SECONDS)
+            time.sleep(2 * self._pass_seconds)
             began = time.monotonic()
             for due in itertools.accumulate(gaps_between_kills(self._asked)):
                 time.sleep(max(1, began + due - time.monotonic()))
@@ -127,7 +145,8 @@ class Side:
         for step in self._all_steps:
             last = self._steps[-1]
             # Under `teson launch`, an old step is that of a replacement that catches up.
-            is_repeated = self.name != "teson_launch" and step.ended > last.ended + PASS_SECONDS
+            is_later = step.ended > last.ended + self._pass_seconds
+            is_repeated = self.name != "teson_launch" and is_later
             if step.number > last.number or is_repeated:
                 self._steps.append(step)
         self._pairs = list(zip(self._steps, self._steps[1:]))
@@ -154,19 +173,20 @@ class Side:
             if not any(kill < after.ended and before.ended < end for kill, end in recoveries)
         ]
 
-    def _own_saves(self) -> list[int]:
+    def own_saves(self) -> list[int]:
         return [each["step"] for each in self._events if each["kind"] == "checkpoint"]
 
     def stall_seconds(self) -> float:
         """The median, of snapshots if there are any."""
-        snapshots = {step for step in self._own_saves() if step % self._save_steps}
+        snapshots = {step for step in self.own_saves() if step % self._save_steps}
         saves = snapshots or range(0, 10**6, self._save_steps)
         return statistics.median(delay for step, delay in self._delays() if step in saves)
 
     def predicted_per_kill(self) -> float:
         """By `teson simulate`, from the measured restart, stalls and checkpoint interval."""
-        saves = sorted(set(self._own_saves()))
-        gaps = [b - a for a, b in zip(saves, saves[1:])] or [self._save_steps]
+        saves = sorted(set(self.own_saves()))
+        gap = max(each.number for each in self._steps) if self.name == ASKING else self._save_steps
+        gaps = [b - a for a, b in zip(saves, saves[1:])] or [gap]
         # A kill is likelier to fall into a long one.
         interval = self.step_seconds * sum(gap * gap for gap in gaps) / sum(gaps)
         stalled = statistics.mean(delay for _, delay in self._delays()) / self.step_seconds
@@ -174,6 +194,8 @@ class Side:
         times = {"detect": 0, "replace": 0, "checkpoint": interval}
         times["stall"] = max(0, stalled * interval)
         times["write"] = max(WRITE_SECONDS, self.step_seconds) if self._events else 0
+        if self._is_loop:  # Its saves are blocking, and hold from their end on.
+            times["write"] = 0
         times["resume"] = restart - self.step_seconds
         strategy = "hyperpod:"
         if self.name == "teson_launch":
@@ -208,16 +230,22 @@ def figures(parts: dict[str, dict[str, Side]]) -> Iterator[dict[str, Any]]:
 
 def figures_of_part(prefix: str, sides: dict[str, Side]) -> Iterator[dict[str, Any]]:
     def beside_peer(name: str, own: float, peer: float) -> Any:
-        found = {OWN: [{"seconds": own}], PEER: [{"seconds": peer}]}
-        return figure(name, "s", found, "seconds", PEER, prefix)
+        found = {OWN: [{"seconds": own}], peer_name: [{"seconds": peer}]}
+        return figure(name, "s", found, "seconds", peer_name, prefix)
 
-    peer = sides[PEER]
+    peer_name = PEER if PEER in sides else PEER_AT_BEST
+    peer = sides[peer_name]
     for name, side in sides.items():
         yield beside_peer(f"{name}.step_s", side.step_seconds, peer.step_seconds)
         yield beside_peer(f"{name}.lost_s_per_kill", side.lost_per_kill(), peer.lost_per_kill())
         share = side.predicted_per_kill() / side.lost_per_kill()
         yield {"name": f"{prefix}.{name}.predicted", "value": share, "unit": "of the measured loss"}
-    if PEER_AT_BEST not in sides:
+    if ASKING in sides:  # A few kills fall early or late in an interval by chance; this does not.
+        expected = sides[ASKING].predicted_per_kill(), peer.predicted_per_kill()
+        yield beside_peer(f"{ASKING}.expected_s_per_kill", *expected)
+        requested = len(sides[ASKING].own_saves()) - 1
+        yield {"name": f"{prefix}.{ASKING}.requested_saves", "value": requested, "unit": ""}
+    if "teson_torchrun" not in sides:
         return
     blocking = sides[PEER_AT_BEST].stall_seconds()
     yield beside_peer("snapshot_stall_s", sides["teson_torchrun"].stall_seconds(), blocking)
@@ -231,6 +259,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--kills", type=int, default=6)
     parser.add_argument("--period", type=float, default=300, help="seconds, of saves and kills")
     parser.add_argument("--seed", type=int, default=1, help="of the kills' order")
+    parser.add_argument("--loop-pass", type=float, default=PASS_SECONDS, help="seconds")
+    parser.add_argument("--loop-save", type=float, default=WRITE_SECONDS, help="seconds")
     asked = parser.parse_args()
     if asked.quick:
         asked.kills = 2

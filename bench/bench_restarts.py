@@ -1,0 +1,100 @@
+#!/usr/bin/env python3
+"""Measures two costs of failures in CPU seconds: a snapshot's stall, and a spare's first step.
+
+For `snapshot`, this process is one of many ranks, and the others are torch's fake process group.
+It holds 216 tiny shards, as many as with Llama 3 405B in 16 pipeline stages with AdamW.
+
+For `spare`, `teson torchrun` runs a compiled model on one rank. Each attempt has an empty temporary
+folder, and so no compile cache. The first is killed, and the second stands for a spare.
+"""
+
+# mypy: allow-untyped-calls
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from bench_fsdp import HERE, report
+
+# isort: split
+from harness import TESON  # type: ignore[import-not-found]
+from interpreter import PACKAGE  # type: ignore[import-not-found]
+from launching import ENVIRONMENT, PYTHON
+
+STAGES = 16
+SHARDS = 216
+
+
+def snapshot(folder: Path) -> Iterator[dict[str, Any]]:
+    sys.path.insert(0, str(PACKAGE))
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import DTensor, Replicate, Shard
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    from teson.torchrun.snapshots import shards
+
+    for ranks in (512, 4096, 16384):
+        dist.init_process_group("fake", store=FakeStore(), rank=7, world_size=ranks)
+        names = ("stage", "replica", "shard")
+        for replicas in (1, 4):
+            shape = (STAGES, replicas, ranks // STAGES // replicas)
+            mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)[names[1:]]
+            state = {
+                f"layers.{n}": DTensor.from_local(torch.ones(16, 16), mesh, [Replicate(), Shard(0)])
+                for n in range(SHARDS)
+            }
+            seconds = []
+            for turn in range(5):
+                began = time.process_time()
+                shards.save(state, folder / f"{ranks}-{replicas}-{turn}")
+                seconds.append(time.process_time() - began)
+            name = f"restarts.snapshot_stall.{ranks}_ranks.{replicas}_replicas"
+            yield {"name": name, "value": statistics.median(seconds), "unit": "CPU s"}
+        dist.destroy_process_group()
+
+
+def spare(folder: Path) -> Iterator[dict[str, Any]]:
+    def run(*launcher: Any, **variables: str) -> str:
+        script = HERE / "peers/pytorch/compiled_loop.py"
+        env = os.environ | ENVIRONMENT | {"TESON_PYTHON": str(PYTHON)} | variables
+        words = [*launcher, "--standalone", "--local-addr=127.0.0.1", script]
+        done = subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True)
+        if done.returncode:
+            sys.exit(done.stdout + done.stderr)
+        return done.stdout
+
+    ours = run(TESON, "torchrun", "--run-dir=run", "--set=cluster.heartbeat_ms=1000", KILL="1")
+    (folder / "saved.pt").unlink()
+    plain = run(PYTHON, "-m", "torch.distributed.run")  # with the first attempt's cache
+    if re.findall("weights .*", ours) != re.findall("weights .*", plain):
+        sys.exit(f"the weights differ from torchrun's:\n{ours}{plain}")
+    cold, moved, warm = map(float, re.findall("first step (.*)", ours + plain))
+    for name, value in (("spare", moved), ("same_host_under_torchrun", warm)):
+        line = {"name": f"restarts.first_step.{name}", "value": value, "unit": "CPU s"}
+        yield line | {"peer": "no cache", "peer_value": cold, "ratio": value / cold}
+
+
+PARTS = {"snapshot": snapshot, "spare": spare}
+
+
+def measure(case: Any, asked: argparse.Namespace, _: object) -> Iterator[dict[str, Any]]:
+    for part in asked.parts:
+        yield from PARTS[part](case.folder)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--quick", dest="parts", action="store_const", const=["snapshot"])
+    report(parser.parse_args(), measure, iter, needs_peers=False)

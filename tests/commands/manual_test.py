@@ -176,7 +176,7 @@ def torchrun_guide(case, name):
 
 def test_the_guide_on_resuming_shows_the_examples_functions():
     page = (SOURCE / "docs/guides/torchrun_resume.md").read_text()
-    functions, _condition = re.findall(r"(?ms)^```python\n(.*?)^```$", page)
+    functions, _loop, _condition = re.findall(r"(?ms)^```python\n(.*?)^```$", page)
     assert functions in (SOURCE / "examples/torchrun/resumable.py").read_text()
 
 

@@ -35,7 +35,7 @@ _made = collections.Counter[str]()
 
 
 def journal_of(loader: DataLoader[object]) -> LoaderJournal | None:
-    """Returns the loader's journal, unless it is a copy or was made in an item."""
+    """Returns the loader's journal, or None if the loader is a copy or was made in an item."""
     journal = getattr(loader, "__dict__", {}).get("_teson_journal")
     return journal if journal and journal.loader() is loader else None
 
@@ -51,7 +51,7 @@ class LoaderPass(TapedIterator):
     """What `iter(loader)` returns. The first call on its tape is that `iter`."""
 
     def __init__(self, journal: LoaderJournal, number: int, saved: StateDict | None) -> None:
-        """Begins pass `number`, counted from 1. If it was `saved`, it begins as it did then."""
+        """Begins pass `number`, counted from 1. A `saved` pass begins with its recorded state."""
         self.journal = journal
         self.number = number
         self.loader = journal.loader()
@@ -75,7 +75,7 @@ class LoaderPass(TapedIterator):
         return len(self.loader)
 
     def fetch(self) -> object:
-        """Returns the next batch. Beyond the recorded ones, it also notes the cursor before it."""
+        """Returns the next batch. For a batch not yet recorded, also notes the preceding cursor."""
         if self.tape.calls <= self.tape.recorded_calls:
             # `self` marks the end of the seeking, since a skipped batch is None.
             batch = next(self._seeking, self)
@@ -96,8 +96,8 @@ class LoaderPass(TapedIterator):
     def _seek(self, calls: int, cursor: StateDict, expected: int) -> Iterator[object]:
         """Yields None for each skipped batch, and then the last recorded batch.
 
-        It jumps to `cursor`. If the batch there lacks the `expected` digest, it reads the pass from
-        its start instead."""
+        The loader jumps to `cursor`. If the batch there lacks the `expected` digest, the pass is
+        read from its start instead."""
         # Of the calls, the first was `iter`, and the last one is made below.
         yield from itertools.repeat(None, calls - 2)
         # A `state_dict` may leave something out, as `datasets` does a shuffle buffer.
@@ -134,7 +134,7 @@ class LoaderPass(TapedIterator):
 class LoaderJournal:
     """Records the passes over one loader, and restores them in another process.
 
-    Its `key` is the same on all workers. That names the place in the script's loops at which the
+    The journal's `key` is equal on all workers. The key names the loop position at which the
     loader was made, since a restarted worker never makes the loaders of skipped iterations."""
 
     def __init__(
@@ -144,12 +144,12 @@ class LoaderJournal:
         kind = f"{place} {type(loader.dataset).__name__} {loader.batch_size}"
         _made[kind] += 1
         self.key = f"{kind} {_made[kind]}"
-        self.iterations = place[:-1]  # those that enclose it
+        self.iterations = place[:-1]  # the loop iterations in which the loader was made
         journals[self.key] = vars(loader)["_teson_journal"] = self
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
-        self._count = 0  # of the passes that have begun
+        self._count = 0  # the number of passes that have begun
         # A pass is open for as long as the script holds its iterator.
         self._passes = weakref.WeakValueDictionary[int, LoaderPass]()
         self._latest: _PassRecord | None = None
@@ -178,7 +178,7 @@ class LoaderJournal:
     def begin_pass(self, place: tuple[int, ...], goal: StateDict | None) -> LoaderPass:
         """Implements `iter(loader)` at a `place` in the script's loops.
 
-        If the `goal` has recorded this pass, it begins as it did then."""
+        If the `goal` has recorded this pass, the pass begins with its recorded state."""
         if saved := self._interrupted:
             self._interrupted = None
             continued = self._continue(saved, goal or saved)
@@ -218,7 +218,7 @@ class LoaderJournal:
         return opened
 
     def save(self) -> StateDict:
-        """Returns the pipeline's state, the open passes and the latest one."""
+        """Returns the pipeline's state, the open passes and the latest pass."""
         self.search()
         if self._interrupted:
             return self._interrupted | {"pipeline": self.pipeline.state(with_orders=True)}
@@ -257,7 +257,7 @@ class LoaderJournal:
         self.search()
         if count > self._count:
             if self._count + 1 not in saved["open"] and not saved.get("is_primed", True):
-                self.starter.unprime()  # That was for a pass which this worker skips.
+                self.starter.unprime()  # The loader was primed for a pass that this worker skips.
             self._count = count
             self._latest = None
         self.starter.first_random = goal["first_random"]
@@ -289,8 +289,8 @@ class LoaderJournal:
     def _match(self, saved: StateDict) -> dict[int, LoaderPass]:
         """Returns the passes that the script holds here, by the numbers of the saved open passes.
 
-        A worker that has skipped some passes numbers the rest differently, or still holds one that
-        the other workers have replaced."""
+        The numbers may differ: a restarted worker has skipped some passes, and may still hold a
+        pass that the other workers have replaced."""
         own = dict(self._passes)
         matched = dict[int, LoaderPass]()
         # The most reliable rule has the first choice.

@@ -1,8 +1,9 @@
-"""Reads the statement that asks for the main process, to find the code that it guards.
+"""Finds and classifies the code under a guard such as `if accelerator.is_main_process:`.
 
-This is a forecast from Python's syntax and from the functions that the block calls. It serves
-workers that cannot wait for the block, as in a loop, and effects that no census sees, as on a
-logger. callees.py recognizes the functions, and watching.py observes what the block does.
+The classification is a static forecast, from the block's syntax and the functions that it calls.
+The forecast is needed where workers cannot wait for the block, as in a loop, and for effects that
+the census (state/census.py) cannot see, such as a logger's configuration.
+callees.py recognizes the functions, and watching.py observes what the block does.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 class Kind(enum.Enum):
     """What a guarded block does, and so where it runs."""
 
-    LOGS = enum.auto()  # on the main process, and nobody waits for it
-    WRITES = enum.auto()  # on the main process, or again on its successor
-    PREPARES = enum.auto()  # It leaves state that a successor needs, so the others repeat it.
-    CHANGES_MODEL = enum.auto()  # They repeat it too, but shards must run it together.
-    BARRIER = enum.auto()  # A pair of these lets the main process go first.
-    EVERYWHERE = enum.auto()  # It trains, or its end is unknown.
+    LOGS = enum.auto()  # The main process runs the block, and no worker waits.
+    WRITES = enum.auto()  # The main process runs the block. If it dies, its successor does.
+    PREPARES = enum.auto()  # A successor needs the block's state, so the other workers repeat it.
+    CHANGES_MODEL = enum.auto()  # All workers run the block, and shards must do so together.
+    BARRIER = enum.auto()  # The block only waits. Two such blocks let the main process go first.
+    EVERYWHERE = enum.auto()  # All workers run the block, since it trains or its end is unknown.
 
 
 class GuardedBlock(NamedTuple):
@@ -45,9 +46,9 @@ class GuardedBlock(NamedTuple):
     kind: Kind
     lines: range = range(0)
     reason: str = ""  # why other workers run it too
-    catches: bool = False  # It has a `try`.
-    folders: tuple[str, ...] = ()  # its calls that make one
-    calls: tuple[str, ...] = ()  # also those in its callees
+    catches: bool = False  # whether the block has a `try`
+    folders: tuple[str, ...] = ()  # the source of the block's calls that create a folder
+    calls: tuple[str, ...] = ()  # the names that the block or its callees call
     tests: frozenset[int] = frozenset()  # the lines of its `if` conditions
     unknown: frozenset[int] = frozenset()  # the lines with calls that may be meant to run once
 
@@ -57,18 +58,20 @@ class _Syntax(NamedTuple):
 
     block: GuardedBlock
     own_calls: list[ast.Call]
-    calls: list[ast.Call]  # also those in its callees, but not the calls of these callees
-    outliving: set[ast.Call]  # whose receivers later code may read
-    variables: dict[str, Any]  # that the block binds before it uses them
+    # In this list, a call of a function of the same file is replaced by that function's calls.
+    calls: list[ast.Call]
+    outliving: set[ast.Call]  # the method calls on objects that later code may read
+    variables: dict[str, Any]  # stand-ins for the names that the block assigns before reading
     writes: bool
     # A statement such as `f(is_main)` is a guard only if this call writes or prints.
     only_call: ast.Call | None = None
 
 
 def find_block(frame: FrameType, kept: Collection[object] = ()) -> tuple[FrameType, GuardedBlock]:
-    """Returns the frame that acts on the answer: not a comprehension's, nor one that returns it.
+    """Returns the frame that branches on a main-process test, and the block that the test guards.
 
-    `kept` are the objects that the job keeps."""
+    The search goes outwards from `frame`, past comprehensions and functions that only return the
+    test's result. `kept` are the objects that are registered with `job.keep`."""
     with tolerating_errors(f"the guard at {location(frame)}", "it is true on every worker"):
         while frame.f_back:
             code = frame.f_code
@@ -113,7 +116,7 @@ def _classify(syntax: _Syntax, frame: FrameType, kept: Collection[object]) -> Gu
 
 @functools.cache
 def _read_statement(file: str, line: int) -> _Syntax | GuardedBlock | None:
-    """Returns the block of the statement in that line, or None if that only returns the answer."""
+    """Returns the block that the statement at `line` guards, or None for a `return` statement."""
     tree = syntax_of(file)
     # Find the statement: an `if` whose test has the line, or else the innermost one.
     path: list[Any] = [tree, *(node for node in ast.walk(tree) if line in _lines(node))]
@@ -177,7 +180,7 @@ def _analyse(statement: ast.AST, lines: range, scope: ast.AST, tree: ast.AST) ->
 def _bound_in(nodes: list[Any]) -> dict[str, Any]:
     """Returns stand-ins for the variables that the block assigns before it reads them.
 
-    Their present values are left from an earlier visit, and only the main process has them."""
+    The real variables are unusable: their values are from an earlier visit of the main process."""
     uses = [use for node in nodes if isinstance(node, ast.stmt) for use in uses_of(node)]
     variables = {name: UNKNOWN for name, is_stored in dict(reversed(uses)).items() if is_stored}
     for node in nodes:
@@ -191,7 +194,7 @@ def _imported(alias: ast.alias) -> str:
 
 
 def _writes(node: ast.AST) -> bool:
-    """Whether it gives `print` a file, or assigns to a part of an object."""
+    """Whether `node` is a `file=` argument, a definition, or a store to an attribute or item."""
     if isinstance(node, ast.keyword):
         return node.arg == "file"
     return bool(_assigned(node)) and not isinstance(node, ast.Name)
@@ -200,7 +203,9 @@ def _writes(node: ast.AST) -> bool:
 def _lasting(
     own: list[Any], nodes: list[Any], scope: ast.AST, outlives: Callable[[ast.AST, str], bool]
 ) -> Iterator[str]:
-    """Yields what a block assigns for later code. `nodes` has its `own`, and its callees'."""
+    """Yields the names that a block assigns, and that later code may read.
+
+    `own` has the block's nodes, and `nodes` also has the nodes of the block's callees."""
     parameters = [node.arg for node in nodes_in(scope, ast.arg)]
     for node in nodes:
         if isinstance(node, (ast.Global, ast.Nonlocal)):
@@ -221,7 +226,7 @@ def _assigned(node: ast.AST) -> str:
 
 
 def _is_read(name: str, scope: ast.AST, lines: range) -> bool:
-    """Whether the code after `lines`, the next iteration or another function may read it."""
+    """Whether the code after `lines`, the next iteration or another function may read `name`."""
     uses = []
     pending = list(ast.iter_child_nodes(scope))
     for node in pending:
@@ -246,7 +251,7 @@ def _is_read(name: str, scope: ast.AST, lines: range) -> bool:
 
 
 def _with_callees(own: Iterable[ast.AST], tree: ast.AST) -> list[ast.AST]:
-    """Adds the nodes of the file's functions that these call, directly or not."""
+    """Returns `own`, plus the nodes of this file's functions that `own` calls, also indirectly."""
     functions = nodes_in(tree, *_FUNCTIONS)
     nodes = list(own)
     for node in nodes:

@@ -1,4 +1,4 @@
-"""Chooses the worker that runs a piece of code for all, and makes the others wait for it."""
+"""Chooses the worker that runs main-process code, and makes the other workers wait for it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def runner_if_any() -> StepRunner | None:
 def key_of(place: object, per_host: bool = False) -> object:
     """Returns a key for this visit of a `place` in the script, for use with notes.py.
 
-    It is the same on all workers, or on those of one host, whichever loops they have skipped."""
+    The key is equal on all workers, even if a restarted worker has skipped loops. With `per_host`,
+    each host has its own key."""
     runner = runner_if_any()
     position = runner.script.position.place() if runner else (0,)
     key = place, position
@@ -43,14 +44,16 @@ def key_of(place: object, per_host: bool = False) -> object:
 def _stack() -> object:
     """Returns the lines of all calling frames.
 
-    They tell a helper function's callers apart, of which a late worker may skip some."""
+    The lines tell a helper function's call sites apart, since a late worker may skip some sites."""
     return tuple(location(frame) for frame, _ in traceback.walk_stack(caller()))
 
 
 @contextmanager
 def going_first(per_host: bool) -> Iterator[None]:
-    """All workers run the block, but one does so before the others. They leave it together, or a
-    late one might delete what an early one is already using."""
+    """Runs the block on one worker first, and then on all other workers.
+
+    The workers leave the block together. Otherwise a late worker might delete a file that an early
+    worker is already using."""
     runner = runner_if_any()
     if (runner and runner.is_local) or not process.is_main_thread():
         yield
@@ -62,7 +65,7 @@ def going_first(per_host: bool) -> Iterator[None]:
 
 
 def barrier() -> None:
-    """Waits for the workers in the quorum. Until they join, each guard orders them itself."""
+    """Waits for the workers in the quorum. Before the join, the guards order the workers."""
     runner = runner_if_any()
     if runner and not runner.is_local and process.is_main_thread():
         runner.broadcast(None)
@@ -72,8 +75,8 @@ def barrier() -> None:
 def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
     """Yields whether this worker is to run the block, in which the job's calls stay local.
 
-    With `waits`, the other workers wait for the block to end where they can. With `per_host`
-    too, one worker of each host runs a block that comes before they have joined."""
+    With `waits`, the other workers wait for the block's end, except within the job's loops. If
+    `per_host` is set too, and the workers have not joined yet, one worker of each host runs it."""
     runner = runner_if_any()
     key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
 
@@ -94,7 +97,7 @@ def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
 
 
 def on_main(function: Callable[..., Any], /, *arguments: object, **keywords: object) -> Any:
-    """Calls `function` on the main process. The others get None."""
+    """Returns the result of `function` on the main process, and None on the other workers."""
     runner = runner_if_any()
     if not process.is_main_thread() or (runner and runner.is_local):
         if runner and runner.defers_to_leader:
@@ -108,14 +111,14 @@ def on_main(function: Callable[..., Any], /, *arguments: object, **keywords: obj
 def is_in_loop(runner: StepRunner | None) -> bool:
     """Whether the script is within one of the job's loops, in code that all workers run.
 
-    A guard there may depend on a clock. Some workers may then skip it, so none can wait for it."""
+    A guard in a loop may depend on a clock. Some workers may skip the guard, so none can wait."""
     return runner is not None and len(runner.script.position.frames) > 1 and not runner.is_local
 
 
 def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
     """Returns a context that yields whether this worker is the main process.
 
-    That is the first worker to arrive until they have joined, and the leader afterwards."""
+    Before the workers join, the main process is the first to arrive. Later it is the leader."""
     is_first = process.worker().is_first_worker
     if not runner or not runner.script.has_joined:
         return notes.first(key) if waits else nullcontext(is_first)
@@ -129,11 +132,11 @@ def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractCont
 
 @contextmanager
 def _on_leader(runner: StepRunner) -> Iterator[bool]:
-    """Yields True on the leader, and False on the others once the leader has left the block.
+    """Yields True on the leader, and False on the other workers once the leader has left the block.
 
-    The others wait in a round that the leader enters after the block. If it dies, its successor
-    answers that round with "pending", and runs the block itself. If the block raises an exception,
-    all the others run it too."""
+    The other workers wait in a broadcast that the leader enters after the block. If the leader
+    dies, its successor broadcasts "pending", and runs the block itself. If the block raises an
+    exception, every other worker runs the block too."""
     outcome = runner.broadcast("pending")
     while outcome == "pending" and not runner.workers.leads:
         outcome = runner.broadcast("pending")

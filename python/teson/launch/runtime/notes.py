@@ -19,9 +19,9 @@ from . import process, undo_log
 
 T = TypeVar("T")
 _POLL_SECONDS = 0.01  # A worker that only slept would count as hung.
-_running: list[pathlib.Path] = []  # the marks that other workers are waiting for
+_running: list[pathlib.Path] = []  # the marker files of the `first` blocks that run here
 _starting: list[IO[bytes]] = []  # the file that this worker locks until its startup ends
-_calls = itertools.count()  # of `wait_for_starting_workers`
+_calls = itertools.count()  # numbers the calls of `wait_for_starting_workers`
 
 
 def path_of(key: object, per_session: bool) -> pathlib.Path:
@@ -34,7 +34,7 @@ def path_of(key: object, per_session: bool) -> pathlib.Path:
 
 
 def agree(key: object, choose: Callable[[], T], per_session: bool = False) -> T:
-    """Returns what the first worker to come here has chosen, which must be JSON."""
+    """Calls `choose` on the first worker to arrive, and returns its JSON result on every worker."""
     note = path_of(key, per_session)
     if lock := _lock(note):
         with lock, replacing(note, is_shared=True) as file:
@@ -45,9 +45,9 @@ def agree(key: object, choose: Callable[[], T], per_session: bool = False) -> T:
 
 @contextmanager
 def first(key: object) -> Iterator[bool]:
-    """Yields True on one worker, and False on the others once that one has left the block.
+    """Yields True on one worker, and False on the rest once the first worker has left the block.
 
-    If it dies or raises an exception, another worker takes its place."""
+    If the first worker dies or raises an exception, another worker takes its place."""
     mark = path_of(key, per_session=True)
     logs = mark.parents[1] / "interrupted"
     # An earlier session may have ended within a block.
@@ -69,8 +69,9 @@ def first(key: object) -> Iterator[bool]:
 def begin_startup() -> None:
     """Makes the other workers wait for this one in `wait_for_starting_workers`.
 
-    A starting worker locks one byte of a file for each such call that it has not reached. Its
-    locks end with its process, so nobody waits for a dead worker."""
+    Byte N of a shared file stands for the Nth call of that function. A starting worker holds a lock
+    on each byte until it makes that call. Locks end with their process, so nobody waits for a dead
+    worker."""
     path = path_of("starting", per_session=True)
     with suppress(OSError):  # `_lock` reports a file system without locks.
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -98,7 +99,7 @@ def end_startup() -> None:
 
 
 def release_waiting() -> None:
-    """Lets the others go on early, since this worker is about to wait for them."""
+    """Releases the workers that wait in `first`, since this worker is about to wait for them."""
     undo_log.stop()
     while _running:
         with replacing(_running.pop(), is_shared=True) as mark:
@@ -106,7 +107,7 @@ def release_waiting() -> None:
 
 
 def was_released(key: object) -> bool:
-    """Whether the first worker has needed the others within that block."""
+    """Whether the first worker called `release_waiting` within the block of `key`."""
     mark = path_of(key, per_session=True)
     return mark.exists() and mark.stat().st_size > 0
 
@@ -120,7 +121,7 @@ def predates_notes() -> bool:
 
 
 def _lock(result: pathlib.Path) -> IO[bytes] | None:
-    """Waits for the right to write `result`, and returns a file whose closing gives that up.
+    """Waits for the lock on writing `result`, and returns a file whose closing releases the lock.
 
     Returns None as soon as `result` exists."""
     path = result.with_suffix(".lock")
@@ -143,7 +144,7 @@ def _lock(result: pathlib.Path) -> IO[bytes] | None:
 
 
 def _try_lock(file: IO[bytes], *length_and_start: int) -> bool:
-    """Locks the file or a part of it, unless another process has. Forks inherit no such lock."""
+    """Tries to lock the file or a byte range, and returns success. Forks inherit no such lock."""
     with suppress(BlockingIOError, PermissionError):
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, *length_and_start)
         return True

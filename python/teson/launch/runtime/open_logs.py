@@ -1,8 +1,8 @@
-"""Keeps a text file whole that every worker has opened, as with `log = open("log.csv", "w")`.
+"""Keeps a log intact that every worker has opened, as with `log = open("log.csv", "w")`.
 
-Each worker has its own offset. A line that all of them write lands in one place, and so appears
-once. After a line that only the leader writes, the others must move on to the file's end. They do
-so as an item begins, when all are in the same round.
+Each worker has its own file offset. A line that all workers write lands at the same offset, and so
+appears once. After a line that only the leader writes, the other workers' offsets are behind. Every
+worker therefore seeks to the file's end as an item begins, when all workers are in the same round.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from teson.launch.compat import Original
 
 from .interception import intercepting
 
-# A restart appends to these files instead of emptying them, until it is level with the others.
+# A restarted worker opens these files for appending instead of truncating them, until `align`.
 reopened = weakref.WeakSet[IO[Any]]()
 
 
@@ -31,13 +31,13 @@ class OpenLogs:
     """The text files that the script holds open for writing while it trains."""
 
     def __init__(self) -> None:
-        # Each has the offset at which `align` has last left it, if any.
+        # Each log maps to the offset at which `align` last left it, or to None before that.
         self._offsets: weakref.WeakKeyDictionary[TextIO, int | None] = weakref.WeakKeyDictionary()
         self._positioned = weakref.WeakSet[object]()  # the buffers in which the script has sought
         self._silence = ExitStack()
 
     def add(self, objects: Iterable[object]) -> None:
-        """Takes those that are among `objects`."""
+        """Starts to track the open text files among `objects`."""
         for log in logs_among(objects):
             # Standard output and error are each worker's own.
             if log.fileno() > 2 and log not in self._offsets:
@@ -50,17 +50,17 @@ class OpenLogs:
         return io.BufferedWriter.seek(buffer(), *arguments)
 
     def flush(self, is_repeating: bool) -> None:
-        """Lets no line die with this worker. If it `is_repeating`, further ones are dropped."""
+        """Flushes the logs, so that a crash loses no line. `is_repeating` discards later writes."""
         self._silence.close()
         for log in logs_among(self._offsets):
             with suppress(OSError):  # The script will meet a full disk itself.
-                if self._offsets[log] is not None:  # Until then, another may still open it.
+                if self._offsets[log] is not None:  # Before `align`, a worker may still open it.
                     log.flush()
                 if is_repeating:
                     self._silence.enter_context(silenced(log))
 
     def align(self) -> list[str]:
-        """Moves to their ends. Returns those in which this worker has overwritten other text."""
+        """Seeks to each log's end. Returns the names of logs where this worker overwrote text."""
         damaged = []
         for log in logs_among(list(self._offsets)):
             flags = fcntl.fcntl(log, fcntl.F_GETFL)
@@ -79,7 +79,7 @@ class OpenLogs:
 
 
 def logs_among(objects: Iterable[object]) -> Iterator[TextIO]:
-    """Yields the open, write-only text files. A compressed one could not bear a gap."""
+    """Yields the open, write-only text files, except compressed files, which a seek would break."""
     for each in objects:
         if type(each) is io.TextIOWrapper and type(each.buffer) is io.BufferedWriter:
             if not each.closed and each.seekable():
@@ -113,7 +113,7 @@ def silenced(stream: IO[Any]) -> Iterator[None]:
 def without_logs(objects: Iterable[Any]) -> Iterator[None]:
     """Drops what the block logs, appends to a file, or writes to a text file among `objects`.
 
-    Other writes do happen, since the block may read them back, or hand them to a program."""
+    Other files are still written, since the block may read them back or pass them to a program."""
 
     def open_file(
         original: Original, file: object, mode: str = "r", *rest: object, **options: object

@@ -20,18 +20,18 @@ QUICK_BYTES_MAX = 16 << 20  # A checksum of so many takes about a tenth of a sec
 
 
 class Checksum(NamedTuple):
-    """It is valid within one process, since a tensor counts by its identity and version."""
+    """A container's checksum, valid only in this process: a tensor counts by its id and version."""
 
     crc: int
     size: int  # in bytes, without the elements of tensors
 
 
 class _Summer(pickle.Pickler):
-    """Uses pickle only as a native walk over containers. Its output is summed up and dropped."""
+    """Uses pickle as a fast walk over containers, and keeps only the CRC of the pickled bytes."""
 
     def __init__(self, bytes_max: float) -> None:
         super().__init__(self)
-        self.fast = True  # A memo of all objects would take more memory than they do.
+        self.fast = True  # pickle's memo would take more memory than the objects themselves.
         self.checksum = Checksum(crc=0, size=0)
         self._bytes_max = bytes_max
 
@@ -42,7 +42,7 @@ class _Summer(pickle.Pickler):
             raise OverflowError
 
     def reducer_override(self, leaf: Any) -> Any:
-        """Describes what is no builtin, without calling its `__reduce__`."""
+        """Describes an object that is not a builtin, without calling its `__reduce__`."""
         if leaf is tuple:
             return NotImplemented
         if isinstance(leaf, torch.Tensor):
@@ -57,7 +57,7 @@ class _Summer(pickle.Pickler):
 
 
 def checksum_of(value: object, bytes_max: float = math.inf) -> Checksum | None:
-    """Returns None if the value is larger, contains itself, or has native objects."""
+    """Returns the checksum, or None for a value over `bytes_max`, a cycle or a native object."""
     summer = _Summer(bytes_max)
     try:
         summer.dump(value)
@@ -67,9 +67,9 @@ def checksum_of(value: object, bytes_max: float = math.inf) -> Checksum | None:
 
 
 class UnchangedData:
-    """The large containers that are as they were when a training began.
+    """Tracks the large containers, such as data sets, that have not changed since training began.
 
-    A restarted worker has made them itself, so they need be neither saved nor sent."""
+    A restarted worker rebuilds these containers, so they are neither saved nor sent."""
 
     def __init__(self) -> None:
         self._by_id: dict[int, tuple[object, Checksum, int]] = {}  # each with its stamp
@@ -78,7 +78,7 @@ class UnchangedData:
         return id(value) in self._by_id
 
     def add(self, value: object) -> bool:
-        """Adds it if it is a large container of data, and returns whether it is one."""
+        """Tracks `value` if it is a large list or dict of data. Returns whether it is tracked."""
         if type(value) in (list, dict) and not self.has(value):
             with suppress(RecursionError):  # It contains itself.
                 found = is_data(sampled(value, 0, {})) and checksum_of(value)
@@ -94,7 +94,7 @@ class UnchangedData:
         self._by_id.clear()
 
     def drop_changed(self, is_quick: bool = False) -> None:
-        """Reads them again. If it `is_quick`, it reads only a sample of the largest."""
+        """Forgets the containers that have changed. `is_quick` only samples very large ones."""
         for value, first, first_stamp in list(self._by_id.values()):
             is_read = first.size <= QUICK_BYTES_MAX or not is_quick
             if stamp(value) != first_stamp or (is_read and checksum_of(value) != first):

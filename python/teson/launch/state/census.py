@@ -1,7 +1,8 @@
-"""The census: all that a script can reach, in libraries' objects too, and what of it has changed.
+"""The census: a scan of the objects that a script can reach, which detects changes to its state.
 
-It walks once. After that it compares each object with a shallow record, and walks only what is
-new. Checkpoints, the side effects of items and guarded blocks all learn of changes from it.
+The census walks the object graph once, libraries' objects included, and makes a shallow record of
+each object (holders.py). Later updates compare the objects with their records, and walk only new
+objects. Checkpoints, items' side effects and main-process blocks all find changes in this way.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ Values = dict[Place, Any]
 
 
 class Census:
-    """A tree of holders. An object keeps the path by which it was first found, while that lasts.
+    """A tree with one holder for each reachable object, under the first path that led to it.
 
-    Comparisons run for every microbatch, so holders come in three tiers. An *awake* one is asked
-    each time. The *idle* ones have not changed lately, and are compared together in one pass. A
-    *dormant* one lies within a long container, and only thorough comparisons look at it.
+    Comparisons run for every microbatch, so holders come in three tiers. An *awake* holder is
+    compared each time. *Idle* holders have not changed lately, and are compared together in one
+    pass. A *dormant* holder lies within a long container, and only thorough comparisons read it.
 
     The census keeps objects alive until the next `update`, so `close` it when it is not needed."""
 
@@ -68,7 +69,7 @@ class Census:
         # Paths avoid these variables where they can, since a restarted worker may lack them.
         self.temporaries: set[str] = set()
         self.holders: dict[int, Holder] = {}  # by the id of their object
-        self.time = 0  # It counts the updates.
+        self.time = 0  # the number of updates so far
         self.close()
 
     def close(self) -> None:
@@ -77,7 +78,7 @@ class Census:
             holder.children = {}  # Without cycles, they are freed at once.
         self._root = Table({})
         self._weight_memory: set[object] = set()
-        self._awake: dict[int, Holder] = {}  # those that every comparison asks
+        self._awake: dict[int, Holder] = {}  # the holders that every comparison reads
         self._idle: dict[int, Holder] = {}
         self._idle_contents: Contents | None = None
         self._has_compared_idle = False  # Later objects may be short-lived, and start awake.
@@ -106,7 +107,7 @@ class Census:
         return found
 
     def _settle(self) -> None:
-        """Lets many objects that have stopped changing be idle, as modules after `train()`."""
+        """Moves holders that have stopped changing to the idle tier, as modules after `train()`."""
         objects = (each for each in self._awake.values() if each.has_attributes and each.container)
         quiet = [each for each in objects if 0 < each.changed_at <= self._settled_at]
         self._settled_at = self.time
@@ -116,7 +117,9 @@ class Census:
             self._idle_contents = None
 
     def _wake_changed(self) -> None:
-        """Asks each idle holder. The contents are noted first, since a thread may change them."""
+        """Wakes the idle holders that have changed.
+
+        Their contents are recorded first, since another thread may change them during the pass."""
         self._has_compared_idle |= bool(self._idle)
         self._idle_contents = Contents(each.container for each in self._idle.values())
         for holder in list(self._idle.values()):
@@ -198,7 +201,7 @@ class Census:
         return found
 
     def _relink(self, changed: list[Holder]) -> list[Holder]:
-        """Makes the tree follow the records of these holders. Returns all that it has visited."""
+        """Updates the tree from the `changed` holders' records. Returns the visited holders."""
         # A replaced entry takes its whole subtree out of the census.
         loose: dict[int, Holder] = {}
         for holder in changed:
@@ -221,7 +224,7 @@ class Census:
     def _reattach(self, referrers: list[Holder], loose: dict[int, Holder]) -> list[Holder]:
         """Attaches and returns the `loose` holders that an unchanged entry still leads to.
 
-        A restarted worker has them there too, even if the script has swapped their other names."""
+        Such a path is valid on a restarted worker, even if the script has swapped other names."""
         attached = []
         for parent in referrers:
             if type(parent.value) is set or not parent.is_original():
@@ -235,13 +238,13 @@ class Census:
         return attached
 
     def _walk(self, pending: list[Holder], loose: dict[int, Holder], is_last: bool) -> list[Holder]:
-        """Attaches all that is new below the `pending` holders, and returns them with the new ones.
+        """Attaches the new objects below `pending`, and returns `pending` with their holders added.
 
         `loose` holders are reused, with their records. Only the last walk enters temporaries and
         sets."""
         optimizers = self._registry.of_type(torch.optim.Optimizer).values()
         skipped = {id(getattr(each, "state", None)) for each in optimizers}
-        for parent in pending:  # It grows, which makes the walk breadth first.
+        for parent in pending:  # The list grows, which makes the walk breadth first.
             for key, value in parent.members().items():
                 if type(value) in ATOMS or id(value) in skipped:
                     continue
@@ -275,7 +278,7 @@ class Census:
         if is_library:
             attributes = getattr(value, "__dict__", {}).values()
             if any(issubclass(type(each), threading.Thread) for each in attributes):
-                kind = Holder  # It is a client or a tracker, which changes in the background.
+                kind = Holder  # A client or a tracker with a thread changes in the background.
 
         # A long container is probably a data set, unless it lists layers or experts.
         is_in_bulk = parent.is_dormant or parent.size() > LONG
@@ -327,8 +330,8 @@ def assign_all(values: Values) -> None:
 def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> NamedObjects:
     """Returns the roots of a census, under names that are the same on all workers.
 
-    They are the kept objects, and the variables of the script's running functions and of
-    `frames`."""
+    The roots are the objects of `job.keep`, and the variables of `frames` and of the script's
+    running functions."""
     found: list[tuple[str, object]] = []
     for name, kept in registry.objects.items():
         if isinstance(kept, UncomparedState):

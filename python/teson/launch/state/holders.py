@@ -1,7 +1,8 @@
-"""The kinds of object that can hold state: how each is read, compared and written.
+"""Holders, which read, compare and write the objects that the census (census.py) tracks.
 
-None of this calls a property or a `__getattr__` of the script's, which could have effects. Only a
-replaced element of a long list is asked whether it equals the old one.
+There is one class of holder for each kind of object. Holders never call the script's properties or
+`__getattr__`, which could have side effects. The only call into the script's code is `==` on a
+replaced element of a long list.
 """
 
 from __future__ import annotations
@@ -53,9 +54,9 @@ _TENSORS = (torch.Tensor, torch.nn.Parameter, ShardedTensor)
 class Change(enum.Enum):
     """What a restarted worker needs of an entry that has changed."""
 
-    STATE = enum.auto()  # its value
-    REBUILT = enum.auto()  # a check, since it repeats the code that has made the value
-    UNUSED = enum.auto()  # nothing
+    STATE = enum.auto()  # The worker needs the entry's value.
+    REBUILT = enum.auto()  # The worker reruns the code that made the value, and needs only a check.
+    UNUSED = enum.auto()  # The worker needs nothing.
 
 
 class Holder:
@@ -63,19 +64,19 @@ class Holder:
 
     This base class stands for an object whose inside is not watched."""
 
-    has_attributes = False  # Its keys are names, and not subscripts.
-    is_namespace = False  # It is a frame, or the globals of a module.
-    container: Collection[object] | None = None  # the one that has all its entries, if any
+    has_attributes = False  # whether the keys are attribute names instead of subscripts
+    is_namespace = False  # whether the object is a frame, or the globals of a module
+    container: Collection[object] | None = None  # the container with all the entries, if any
 
     def __init__(self, value: Any, is_dormant: bool = False) -> None:
         self.value = value
-        self.is_dormant = is_dormant  # Only thorough comparisons look at it.
+        self.is_dormant = is_dormant  # Only thorough comparisons read a dormant holder.
         self.recorded: Entries = {}
-        self.changes: dict[Hashable, Change] = {}  # since the census has found it
-        self.changed_at = 0  # the census's `time` of the latest one
-        # The holders of the objects that its changed attributes had at first.
+        self.changes: dict[Hashable, Change] = {}  # the keys changed since the object was found
+        self.changed_at = 0  # the census's `time` of the latest change
+        # Each reassigned attribute maps to the holder of its original value.
         self.replaced: dict[Hashable, weakref.ref[Holder]] = {}
-        # Of the holders that refer to it, the first is its parent.
+        # The parent is the first holder that was found to refer to this object.
         self.parent: Holder | None = None
         self.key: Hashable = None
         self.children: dict[Hashable, Holder] = {}
@@ -93,7 +94,7 @@ class Holder:
         return {WHOLE: self.value}
 
     def members(self) -> Entries:
-        """Returns what the census enters next, as it was recorded."""
+        """Returns the recorded entries that the census should walk into, by key."""
         return backward_hook_tables(self.value)
 
     def size(self) -> int:
@@ -150,7 +151,7 @@ class Holder:
 
 
 def backward_hook_tables(value: object) -> Entries:
-    """Returns those of a tensor or a module that are not empty."""
+    """Returns the non-empty tables of backward hooks of a tensor or a module, by attribute name."""
     tables: Entries = {}
     if issubclass(type(value), Module):
         tables = {name: vars(value).get(name) for name in _MODULE_HOOKS}
@@ -192,7 +193,7 @@ class Table(Holder):
         return dict(self._base().items(self.value))
 
     def _base(self) -> Any:
-        """A subclass's own methods might have effects, but an OrderedDict has its own order."""
+        """Returns dict or OrderedDict, whose methods bypass a subclass's overrides."""
         is_ordered = issubclass(type(self.value), collections.OrderedDict)
         return collections.OrderedDict if is_ordered else dict
 
@@ -338,7 +339,7 @@ class Elements(Holder):
         if type(self.value) is not list or self.size() <= MEMBERS_MAX:
             return not are_identical(self.value, self._elements)
         # `!=` skips identical elements without touching their memory, which is many times faster.
-        # Only those that the census has entered must be the very same objects.
+        # Only the first LONG elements, which the census has entered, must be the very same objects.
         try:
             is_head_replaced = not are_identical(self.value[:LONG], self._elements[:LONG])
             return is_head_replaced or self.value != self._elements
@@ -365,7 +366,7 @@ class Elements(Holder):
     def members(self) -> Entries:
         count = LONG if self.size() > MEMBERS_MAX else None
         if isinstance(self.value, set):
-            # Its order differs between processes. These keys are not data, so no path is sent.
+            # A set's order differs between processes. These keys are not data, so no path is sent.
             objects = (each for each in self._elements[:count] if type(each) not in ATOMS)
             return {(set, id(each)): each for each in objects if is_user_object(each)}
         return _with_attributes(dict(enumerate(self._elements[:count])), self.value)
@@ -388,9 +389,9 @@ class Elements(Holder):
 
 
 class Array(Holder):
-    """A tensor or a NumPy array. Only a small one has a record of its elements."""
+    """A tensor or a NumPy array. The record has a copy of the elements only for a small array."""
 
-    _is_written_quietly = False  # as through `.data`, which no version counts
+    _is_written_quietly = False  # whether a write has bypassed `_version`, as through `.data`
 
     def record(self) -> None:
         self._mark = self._quick_mark()
@@ -451,7 +452,7 @@ class Array(Holder):
         if type(self.value) is numpy.ndarray:
             self.value[...] = value
         elif self.value.shape != value.shape or 0 in self.value.stride():
-            # Its memory has another size, or is that of an expanded tensor.
+            # `copy_` cannot change a tensor's shape, or write to an expanded tensor.
             self.value.data = value.clone()
         else:
             with torch.inference_mode(self.value.is_inference()):
@@ -490,7 +491,7 @@ _POSITIONS: dict[type, Callable[[Any], object]] = {
 
 
 class Cursor(Holder):
-    """An iterator or another native object, whose changes can be seen but not made."""
+    """An iterator or another native object, whose changes can be detected but not undone."""
 
     def _position(self) -> object:
         for cls, position in _POSITIONS.items():
@@ -506,7 +507,7 @@ class Cursor(Holder):
 
     def has_changed(self, is_thorough: bool) -> bool:
         if issubclass(type(self.value), numpy.ndarray) and not is_thorough:
-            return False  # Its position takes a reading of its elements.
+            return False  # Finding an array's position would read its elements.
         return self._position() != self._recorded_position
 
     def members(self) -> Entries:
@@ -530,7 +531,7 @@ def _is_within(name: str, declared: frozenset[str]) -> bool:
 
 
 def _declared_fields(cls: Any) -> Collection[str]:
-    """Returns the fields of its base in compat.EXTENSIBLE, if it has one."""
+    """Returns the dataclass fields of the base of `cls` that is in compat.EXTENSIBLE, if any."""
     for base in cls.__mro__:
         if f"{base.__module__}.{base.__name__}" in compat.EXTENSIBLE:
             return list(base.__dataclass_fields__)
@@ -538,7 +539,7 @@ def _declared_fields(cls: Any) -> Collection[str]:
 
 
 def is_unwatched(value: Any) -> bool:
-    """Whether it is one of Tesón's own objects, or is declared not to be state."""
+    """Whether `value` is one of Tesón's own objects, or compat.py declares it not to be state."""
     cls = type(value)
     if issubclass(cls, Module) or cls is ShardedTensor:
         return False

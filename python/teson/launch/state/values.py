@@ -1,8 +1,9 @@
-"""Values and state as bytes: data, never code (docs/formats/checkpoint.md).
+"""Serializes and hashes values, as data and never as code (docs/formats/checkpoint.md).
 
-A serialized value is the length of its skeleton, the skeleton in the format of actors' messages,
-and the elements of its tensors. So large tensors go straight from and to their own memory. A
-sharded state has such a part for each worker, which ends with the tensors that it owns.
+A value's *skeleton* is the value with a TensorSlot in the place of each tensor. A serialized value
+is the skeleton's length, the skeleton in the format of actors' messages, and the tensors' elements.
+Large tensors are thus copied straight from and to their own memory. A sharded state has one such
+*part* for each worker, and each part ends with the tensors that its worker owns.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class TensorSlot:
     dtype: torch.dtype
     shape: tuple[int, ...]
     on_device: bool
-    owner: Owner | None = None  # If it has one, `offset` counts from the end of that one's part.
+    owner: Owner | None = None  # With an owner, `offset` counts from the end of the owner's part.
 
 
 def _is_sequence(value: object) -> bool:
@@ -57,7 +58,9 @@ def _is_sequence(value: object) -> bool:
 
 
 def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
-    """Copies containers. Mappings of other classes, such as a model's output, become dicts."""
+    """Returns a copy of nested containers, with `function` applied to each leaf but scalars.
+
+    A mapping of a custom class, such as a model's output, becomes a dict."""
     cls = type(value)
     if cls in ATOMS:
         return value
@@ -75,15 +78,17 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
 
 
 def leaves_of(value: object) -> list[Any]:
-    """Returns what `map_leaves` visits: all within containers but Python's own scalars."""
+    """Returns the leaves of nested containers, except Python's own scalars."""
     leaves: list[Any] = []
     map_leaves(leaves.append, value)
     return leaves
 
 
 def is_data(value: Any) -> bool:
-    """Whether a value can be saved as a copy. A parameter cannot, since it belongs to a model, and
-    neither can a dict that is indexed by modules or tensors, which it knows by their identity."""
+    """Whether a value can be saved as a copy.
+
+    A parameter cannot, since it belongs to a model. Neither can a dict whose keys are modules or
+    tensors, since those keys are compared by identity."""
     if type(value) in ATOMS:
         return True
     try:
@@ -104,7 +109,7 @@ def as_data(value: object) -> Any:
 
 
 def restore(target: Any, saved: Any) -> Any:
-    """Returns `saved`, in the containers of `target` if it has the same kinds."""
+    """Returns the `saved` value, and reuses the containers of `target` where their types match."""
     if isinstance(target, ProcessRole):
         return target
     if isinstance(target, dict) and isinstance(saved, dict):
@@ -155,7 +160,7 @@ def sampled(value: Any, turn: int, names: dict[int, str]) -> object:
 
 
 def is_ordinary(value: Any) -> bool:
-    """Whether it is a dense tensor or parameter, whose elements are numbers in this process."""
+    """Whether `value` is a plain dense tensor or parameter, with its elements in this process."""
     if type(value) not in (torch.Tensor, torch.nn.Parameter) or value.layout != torch.strided:
         return False
     return not (value.is_meta or value.is_nested or value.is_quantized)
@@ -169,8 +174,7 @@ def memory_of(value: Any) -> object:
 
 
 def stamp(value: object) -> int:
-    """A quick digest that tells whether a value has changed. It samples what is large, and asks
-    no other worker."""
+    """Returns a quick digest for detecting changes. It samples large values, and is local."""
 
     def reduce(leaf: Any) -> Any:
         if isinstance(leaf, ShardedTensor):
@@ -192,12 +196,12 @@ def stamp(value: object) -> int:
 
 
 def dense(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns its elements in order, in one tensor. A sharded one is gathered."""
+    """Returns the tensor as a contiguous dense tensor. A sharded tensor is gathered."""
     return full_tensor(tensor.detach()).to_dense().resolve_conj().resolve_neg().contiguous()
 
 
 def on_host(value: object) -> Any:
-    """Returns a copy with its small GPU tensors in host memory, for which the host waits once."""
+    """Returns a copy of `value` with small GPU tensors on the CPU. Each stream is synced once."""
     streams = set()
 
     def fetch(leaf: Any) -> Any:
@@ -258,7 +262,7 @@ class ValueWriter:
         return [-end for _, end in sorted((self._ends or {}).items())]
 
     def pieces(self) -> Iterator[torch.Tensor]:
-        """Yields the bytes in host memory, without a copy where they are there already."""
+        """Yields the serialized bytes as CPU tensors. Contiguous CPU tensors are not copied."""
         return (piece.cpu() for piece in self._pieces())
 
     def _pieces(self) -> Iterator[torch.Tensor]:
@@ -289,7 +293,7 @@ class ValueReader:
         self._sizes = sizes
         self._device = device
         self._group = group
-        # It was saved on another number of shards, or with another degree of expert parallelism.
+        # The value was saved with another number of shards, or degree of expert parallelism.
         self.has_other_owners = len(sizes) != (group.size if group else 1)
         self._part = group.rank if group and not self.has_other_owners else 0
         length = int.from_bytes(self._bytes(0, _LENGTH_BYTES), "little")
@@ -307,14 +311,15 @@ class ValueReader:
         return buffer.raw
 
     def load(self, value: object, owner: Owner | None = None) -> Any:
-        """Returns a part of the skeleton with its tensors. With `has_other_owners`, they go to
-        `owner`."""
+        """Returns `value`, a subtree of the skeleton, with its slots replaced by tensors.
+
+        If `has_other_owners` is set, the tensors are resharded to `owner`."""
         return map_leaves(
             lambda leaf: self._tensor(leaf, owner) if isinstance(leaf, TensorSlot) else leaf, value
         )
 
     def _tensor(self, slot: TensorSlot, wanted: Owner | None) -> torch.Tensor:
-        """Reads a tensor. Of a sharded one, this worker reads only what it will own."""
+        """Reads a tensor. If the tensor is sharded, this worker reads only its own slice."""
         try:
             like = torch.empty(slot.shape, dtype=slot.dtype, device="meta")
             slices = self._slices(slot, like.nbytes)
@@ -355,7 +360,7 @@ class ValueReader:
     def _values(
         self, slices: list[tuple[int, int, int]], like: torch.Tensor, first: int
     ) -> torch.Tensor:
-        """Reads from byte `first` of the whole tensor on."""
+        """Reads a tensor shaped as `like`, starting at byte `first` of the whole saved tensor."""
         reads = []
         for index, (part, offset, size) in enumerate(slices):
             begin = max(first, index * size)
@@ -422,8 +427,10 @@ def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
 
 
 def change_marker(value: object, held: list[torch.Tensor]) -> object:
-    """Tells whether a value has changed. It reads only inference tensors, which have no version.
-    The tensors are added to `held`, so that no others get the same ids."""
+    """Returns a marker that compares unequal once `value` has changed.
+
+    Tensors count by id and version, so only inference tensors, which have no version, are read.
+    The tensors are appended to `held`, so that no new tensor can reuse their ids."""
     tensors: list[torch.Tensor] = []
     rest = digest(value, tensors)
     held += tensors
@@ -431,7 +438,7 @@ def change_marker(value: object, held: list[torch.Tensor]) -> object:
 
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """Sums of each tensor's bits, taken on its device. Any flipped bit changes them."""
+    """Returns a checksum of each tensor, computed on its device. Any bit flip changes the sum."""
     sums: list[int] = []
     owned: dict[int, ShardedTensor] = {}
     # Small tensors that are alike are summed together. A batch has its tensors by index.
@@ -454,7 +461,7 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
 
     with torch.no_grad(), torch.autocast("cpu", enabled=False):
         by_batch = [_checksums_of_batch(list(each.values())) for each in batches.values()]
-    # Those on a device take one copy, since each makes the host wait.
+    # The sums on a device are fetched in one copy, since each copy makes the host wait.
     on_device = [each for each in by_batch if not each.is_cpu]
     copied = iter(torch.cat(on_device).tolist() if on_device else ())
     for batch, found in zip(batches.values(), by_batch):
@@ -469,7 +476,7 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 
 def _is_plain_memory(tensor: torch.Tensor) -> bool:
-    """Whether its elements lie in host memory, in order and as they are."""
+    """Whether the tensor is contiguous in host memory, without a lazy conjugation or negation."""
     if not (is_ordinary(tensor) and tensor.is_cpu and tensor.is_contiguous()):
         return False
     return tensor.data_ptr() != 0 and not (tensor.is_conj() or tensor.is_neg())

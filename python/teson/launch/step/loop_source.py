@@ -1,4 +1,4 @@
-"""Reads the `for` statement around job.steps(), for what its body does to the variables."""
+"""Analyses the source of a `for` loop over job.steps(), to classify the loop's variables."""
 
 from __future__ import annotations
 
@@ -19,13 +19,16 @@ _JUMPS = (ast.Break, ast.Continue, ast.Raise, ast.Return)
 
 
 class LoopSource(NamedTuple):
-    """The variables around a loop, by what its body does with them."""
+    """The names of the variables around a loop, grouped by how the code uses them."""
 
-    temporaries: frozenset[str] = frozenset()  # It assigns them before it reads them.
-    # Other code may still see these from an earlier iteration, as a hook or the code after it does.
+    # The loop's body assigns a temporary before reading it.
+    temporaries: frozenset[str] = frozenset()
+    # A carried variable may be read with an earlier iteration's value, as by a hook or later code.
     carried: frozenset[str] = frozenset()
-    results: frozenset[str] = frozenset()  # The code after the loop reads them.
-    unrelated: frozenset[str] = frozenset()  # Only the code after the loop has them, and anew.
+    # The loop changes a result, and the code after the loop uses that result.
+    results: frozenset[str] = frozenset()
+    # An unrelated variable occurs only after the loop, and is assigned there before it is read.
+    unrelated: frozenset[str] = frozenset()
 
 
 def read_loop(frame: FrameType, place: str) -> LoopSource:
@@ -107,7 +110,7 @@ def _carried(loop: ast.For, scope: ast.AST, functions: dict[str, set[str]]) -> s
 
 
 def _shared(loop: ast.For, scope: ast.AST) -> set[str]:
-    """Returns the free names of the functions that may run without the loop naming them."""
+    """Returns the free variables of functions, such as hooks, that the loop may call indirectly."""
     outside = set(nodes_in(scope, ast.Name)) - set(ast.walk(loop))
     mentioned = {node.id for node in outside}
     pending = []
@@ -129,8 +132,8 @@ def _read_first(
 ) -> Iterator[str]:
     """Yields the names that some path through `block` reads before it assigns them.
 
-    It adds the block's assignments to `assigned`. Naming one of the `functions` counts as reading
-    its free variables. `may_skip`: whether a path may leave out the body of a loop or a `try`."""
+    The block's assignments are added to `assigned`. A mention of one of the `functions` counts as
+    reading its free variables. With `may_skip`, a path may skip the body of a loop or a `try`."""
     for node in block:
         if isinstance(node, ast.FunctionDef):
             assigned.add(node.name)
@@ -158,7 +161,7 @@ def _paths_through(node: Any) -> Sequence[Sequence[ast.AST]]:
         return [[node.test, *node.body], [node.test, *node.orelse]]
     if isinstance(node, ast.For):
         paths: list[Sequence[ast.AST]] = [[node.iter, node.target, *node.body], node.orelse]
-        # A loop over `range(2)` runs its body, and without a jump it runs all of that.
+        # A loop over a literal such as `range(2)` runs its whole body, unless the body jumps.
         is_sure = _NONEMPTY.fullmatch(ast.unparse(node.iter)) and not node.orelse
         return paths[:1] if is_sure and not nodes_in(node, *_JUMPS) else paths
     if isinstance(node, ast.While):
@@ -213,7 +216,7 @@ def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:
         yield node.target.id, False
     elif isinstance(node, (ast.Assign, ast.AnnAssign, ast.NamedExpr)):
         children.reverse()  # The value is evaluated before the target.
-    if isinstance(node, _FUNCTIONS):  # It may be called at once.
+    if isinstance(node, _FUNCTIONS):  # The function may be called at once.
         yield from ((name, False) for name in _free_names(node))
         return
     uses = [use for child in children for use in uses_of(child)]

@@ -1,4 +1,4 @@
-"""Where a script is in its loops, and how a new worker gets there."""
+"""Tracks the script's position in its loops, and fast-forwards a restarted worker to it."""
 
 from __future__ import annotations
 
@@ -32,25 +32,25 @@ class LoopFrame:
     index: int = 0
     length: int | None = None
     entry: Any = None  # the random state with which the loop began
-    loops: int = 0  # that have begun in it
+    loops: int = 0  # the number of inner loops that have begun in this iteration
     rounds: list[tuple[int, list[bytes]]] = dataclasses.field(default_factory=list)
     sources: Any = None  # where the loaders and iterators were when the loop began
     top: Any = None  # the random state with which this iteration began
-    exits: dict[int, Any] = dataclasses.field(default_factory=dict)  # of the loops within it
-    counts: dict[int, int] = dataclasses.field(default_factory=dict)  # of its rounds, by kind
+    exits: dict[int, Any] = dataclasses.field(default_factory=dict)  # what each inner loop has left
+    counts: dict[int, int] = dataclasses.field(default_factory=dict)  # the rounds so far, by kind
     logged_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.counts = dict(collections.Counter(kind for kind, _ in self.rounds))
 
     def log(self, kind: RoundKind, values: list[bytes]) -> None:
-        """Records a round for workers that will pass it on their way."""
+        """Records a round's results, which a restarted worker replays instead of computing."""
         self.rounds.append((int(kind), values))
         self.counts[int(kind)] = self.counts.get(kind, 0) + 1
         self.logged_bytes += sum(map(len, values))
 
     def log_exit(self, loop: int, random_state: RandomState, results: dict[str, bytes]) -> None:
-        """Records what an inner loop has left. Only the latest ones keep their random state."""
+        """Records what an inner loop has left. Only the latest loops keep their random state."""
         self.exits[loop] = random_state, results
         self.logged_bytes += sum(map(len, results.values()))
         if earlier := self.exits.get(loop - _RANDOM_STATES_MAX):
@@ -63,7 +63,7 @@ class _RandomStream:
 
     def __init__(self, state: randomness.State) -> None:
         self._state = state
-        self._unused = [digest(part) for part in state]  # until the iterable draws from it
+        self._unused = [digest(part) for part in state]  # emptied once the iterable draws
 
     def next(self, values: Iterator[T]) -> T | None:
         """Returns the next of the `values`, drawn with this stream, or None at their end."""
@@ -75,7 +75,7 @@ class _RandomStream:
         randomness.set_state(body)
         if are_equal(before, self._state):
             return value
-        # Only what it has drawn from seeds the body: the script may have left the rest unseeded.
+        # Only the generators that the iterable has used seed the body. The rest may be unseeded.
         drawn = [new for old, new in zip(self._unused, map(digest, self._state)) if old != new]
         if drawn:
             randomness.seed(*drawn)
@@ -91,8 +91,8 @@ class _RandomStream:
 class LoopPosition:
     """The stack of running loops, with the script itself as its first frame.
 
-    A restarted worker has the saved stack as its `target`. It replays the script up to there: it
-    skips iterations, and takes the values of the rounds on its way from the target's frames."""
+    A restarted worker has the saved stack as its `target`, and replays the script up to that
+    position. The replay skips finished iterations, and takes the rounds' results from `target`."""
 
     def __init__(self, registry: StateRegistry, surroundings: Surroundings) -> None:
         self._registry = registry
@@ -113,7 +113,7 @@ class LoopPosition:
         raise took_another_path(f"it did not reach {call} then")
 
     def place(self) -> tuple[int, ...]:
-        """Returns numbers that name the present stretch of the script alike on all workers."""
+        """Returns a key for the present position in the loops, which is equal on all workers."""
         enclosing = (number for frame in self.frames[1:] for number in (frame.loop, frame.index))
         return *enclosing, self.frames[-1].loops
 
@@ -134,8 +134,8 @@ class LoopPosition:
         """Yields a loop's values, from the target's iteration on, and calls `at_top` before each.
 
         An iterable that draws random numbers, as a shuffling loader does, takes the global stream
-        for itself until the loop ends, and the body gets another. So its values do not depend on
-        the iterations that a new worker skips."""
+        for itself until the loop ends, and the body gets a separate stream. The iterable's values
+        therefore do not depend on the iterations that a restarted worker skips."""
         depth = len(self.frames)
         sources = self._surroundings.sources
         self.frames[-1].loops += 1

@@ -1,4 +1,8 @@
-"""What a Job needs of the workers that run its rounds, and the job of one process."""
+"""The interface between a Job and its workers, and its implementation for one plain process.
+
+A *round* is one call of `job.accumulate`, `job.map` or `job.once`. Its *items*, such as the
+microbatches of a step, are divided among the workers, and every worker gets all results.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
 
 
 def is_power_of_two(number: int) -> bool:
-    """Costly checks run at such counts, and at 0, so that their share of a run keeps falling."""
+    """Also true for 0. Costly checks run at these counts, so their share of a run keeps falling."""
     return number & (number - 1) == 0
 
 
@@ -35,10 +39,10 @@ class RoundKind(enum.IntEnum):
 
 
 class Version:
-    """Changes of the arithmetic. A run keeps that with which it began, and release 0.4 has 0."""
+    """Versions of the numerics. A run keeps its first version, which is 0 for release 0.4."""
 
     ROUNDED_EMBEDDINGS = 1  # A Trainer's `fsdp` or `deepspeed` brings bf16 activations.
-    PLACED_SEEDS = 2  # The seed of a Trainer's batch depends on its pass, and its place in that.
+    PLACED_SEEDS = 2  # A Trainer's batch is seeded by its loader pass and its index in the pass.
 
 
 class GradientListener(Protocol):
@@ -46,7 +50,7 @@ class GradientListener(Protocol):
 
 
 class LaneBuffer:
-    """A lane's flat fp32 gradient. It is made at its first use, when the logits have been freed."""
+    """A lane's flat fp32 gradient, which is allocated at first use, after the logits are freed."""
 
     def __init__(self, make: Callable[[], torch.Tensor]) -> None:
         self._make = make
@@ -56,7 +60,7 @@ class LaneBuffer:
         return self._make()
 
     def release(self) -> None:
-        """Precedes a pass that overwrites it."""
+        """Drops the buffer. Call this before a pass that will overwrite the whole gradient."""
         vars(self).pop("flat", None)
 
 
@@ -80,10 +84,10 @@ class Round:
     compute: Callable[[Item], bytes]
     take_gradient: Callable[[torch.Tensor, list[bytes]], StepMetrics] | None = None
     elements: int = 0
-    steps_left: int | None = None  # after this one
+    steps_left: int | None = None  # the steps that follow this step, if known
     # Computes an item twice, and returns the parameters whose gradients differ.
     repeat: Callable[[Item], list[str]] | None = None
-    runs_script: bool = True  # False if it only passes a value on
+    runs_script: bool = True  # False for a round that only broadcasts a value
 
     def item_digests(self) -> list[int]:
         """Returns what the workers compare to know that they have the same items."""
@@ -104,10 +108,10 @@ class Workers:
     """The workers that run the rounds. This base class is the one process of plain `python`."""
 
     may_restart = False
-    has_leader = True  # The workers choose one in their first round.
+    has_leader = True  # The workers choose a leader in their first round.
     applies_edits = False  # The script's settings take the place of the saved ones.
     rehearses = False  # The run has stopped, and this step only makes a witness.
-    replayed_step: int | None = None  # that `teson replay` explains
+    replayed_step: int | None = None  # the step that `teson replay` explains
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
@@ -121,22 +125,21 @@ class Workers:
 
     @property
     def count(self) -> int:
-        """How many the job has when all replicas are there."""
+        """The number of workers when no replica is missing."""
         return self.replicas * self.shards
 
     def join(self, script: Script) -> ValueReader | None:
-        """Joins the others. Returns the state at which the script is to enter, or None for its
-        start."""
+        """Joins the other workers. Returns the state to resume from, or None to start afresh."""
         return None
 
     def boundary(self, rounds: int) -> None:
-        """`rounds`: how many the run has had so far."""
+        """Marks a boundary between rounds. `rounds` is the number of the run's rounds so far."""
 
     def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
-        """Before a step: raises Refusal if its gradient does not fit beside the kept `tensors`."""
+        """Raises Refusal if the next step's gradient does not fit beside the kept `tensors`."""
 
     def first_version(self) -> int:
-        """Returns the Version with which the run has begun. It is asked before `first_count`."""
+        """Returns the Version with which the run began. Call this before `first_count`."""
         return Version.PLACED_SEEDS
 
     def first_count(self) -> int:
@@ -148,7 +151,7 @@ class Workers:
         return round_.compute(Item(0))
 
     def of_shards(self, value: T) -> list[T]:
-        """Returns the `value`, which is JSON, of each worker of this replica. All must call it."""
+        """All-gathers a JSON `value` within this replica. Every shard must make the call."""
         return [value]
 
     def enter_loop(self, objects: Iterable[object]) -> None:
@@ -162,7 +165,7 @@ class Workers:
         print(f"teson: {text}", file=sys.stderr)
 
     def warn_once(self, names: list[str], problem: str) -> None:
-        """Lets the leader warn of those variables that it has not named yet."""
+        """Prints a warning on the leader, for the variables that no earlier warning has named."""
         if self.leads and (new := [name for name in names if name not in self._named]):
             self._named.update(new)
             self.warn(f"{listed(new)} {problem}")
@@ -175,7 +178,7 @@ class Workers:
         """The script has ended."""
 
     def report_validation_loss(self, loss: float) -> None:
-        """Adds it to the run's records at the present step."""
+        """Adds the loss to the run's records at the present step."""
 
     def run(self, round_: Round) -> list[bytes]:
         """Returns the serialized results of all items, in their order. A round with gradients also
@@ -186,7 +189,7 @@ class Workers:
         lanes = min(count, LANES_DEFAULT)
         values: list[bytes] = []
 
-        # Along the lane tree, so that the bits are those of `teson launch`.
+        # Summing along the lane tree makes the result bitwise identical to that of `teson launch`.
         def total(first: int, end: int) -> torch.Tensor:
             if end - first > 1:
                 middle = first + (1 << (end - first - 1).bit_length() - 1)

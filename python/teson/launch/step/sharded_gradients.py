@@ -29,7 +29,7 @@ _CAN_COUNT_USERS = TORCH_SINCE_2_8.is_met()
 
 
 def _may_overwrite(gradient: torch.Tensor) -> bool:
-    """Whether it is in fp32, and nothing else uses its memory."""
+    """Whether the gradient is in fp32, and no other tensor uses its memory."""
     if not _CAN_COUNT_USERS:
         return False
     storage = gradient.untyped_storage()  # which counts as a user too
@@ -38,8 +38,10 @@ def _may_overwrite(gradient: torch.Tensor) -> bool:
 
 
 class ShardedGradients(FlatGradients):
-    """The flat buffer has this worker's parameters only. A gradient stays with the worker that has
-    computed it until each of the others has its own, or has finished its item without one."""
+    """Sums each parameter's gradients on the parameter's owner.
+
+    The flat buffer covers only this worker's parameters. A worker holds a gradient back until every
+    other worker has computed that parameter's gradient too, or has finished its item without it."""
 
     def __init__(
         self,
@@ -87,10 +89,12 @@ class ShardedGradients(FlatGradients):
         self._lane.release()
         self._prefetcher = prefetcher
         self._window = prefetcher.window
-        self._own: dict[int, torch.Tensor] = {}  # that have not been sent
-        self._news: list[tuple[int, bool]] = []  # and whether it is Remote
-        self._holders: dict[int, dict[int, bool]] = {}  # the same, by rank
-        self._new_elements = 0  # in `_news`
+        self._own: dict[int, torch.Tensor] = {}  # the unsent gradients, by parameter index
+        # The next offer lists each new gradient's index, and whether it is a RemoteGradient.
+        self._news: list[tuple[int, bool]] = []
+        # The offers so far give that flag by parameter index, and then by rank.
+        self._holders: dict[int, dict[int, bool]] = {}
+        self._new_elements = 0  # the elements of the gradients in `_news`
         self._left = set(range(len(self._parameters)))
         # The sums of slices of experts that are still to go to their owners.
         self._relayed: dict[int, torch.Tensor] = {}
@@ -144,7 +148,7 @@ class ShardedGradients(FlatGradients):
         self._add(index, parameter.grad)
         parameter.grad = SentGradient.of(index, geometry_of(parameter), parameter.backing.device)
         self._prefetcher.drop_if_large(parameter.backing)  # The lane may need its memory.
-        # Usually they go along when the next weights are asked for.
+        # Gradients usually go with the next request for weights, unless too many are waiting.
         if self._new_elements > 2 * self._window:
             self._group.request(())
 
@@ -195,7 +199,7 @@ class ShardedGradients(FlatGradients):
                 add(index, self._holders.pop(index, {}), transfers)
 
     def _add_dense(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
-        """Adds up a parameter's gradients on its owner, or each slice's on that slice's."""
+        """Sums a parameter's gradients on its owner, or each slice on the owner of that slice."""
         rank = self._group.rank
         parameter = self._parameters[index]
         owners = parameter.backing.owners
@@ -218,7 +222,7 @@ class ShardedGradients(FlatGradients):
                 transfers.reduce(term, owner)
             elif out is not None and not holders:
                 out.zero_()
-            elif out is not None:  # Between two workers it travels once, and in its own dtype.
+            elif out is not None:  # Between two workers, a gradient travels once, in its own dtype.
                 other = None
                 if 1 - rank in holders and parameter.dtype == out.dtype:
                     other = out  # The sum is made in place.

@@ -1,15 +1,18 @@
-"""Gives all workers what a round's items have done to the script's objects.
+"""Applies the side effects of a round's items, such as `self.tokens += n`, on every worker.
 
-An item's changes are undone on its worker, travel with its value, and are made everywhere after
-the round. A single worker lets each item see the earlier ones' changes, as plain Python does.
+An item is usually a microbatch (see rounds.py). The worker that computes an item undoes the item's
+changes to the script's objects, and sends the changes with the item's result. After the round,
+every worker applies the changes of all items. A single worker lets each item see the changes of
+the earlier items, as plain Python does.
 
-Several workers cannot, so they hold a *trial*: each computes the round's first items in order.
-If that changes a result, the items depend on each other, and the script is refused. Otherwise it
-shows by which rule each variable's changes combine. Trials recur at growing intervals, and whenever
-a new variable changes or the rules that have fitted so far disagree.
+Several workers compute items in parallel, so they need an ordering check, called a *trial*: each
+worker computes the round's first items in order. If the order changes a result, the items depend on
+each other, and the job stops with an error. Otherwise the trial shows which merge rule, such as a
+sum or a maximum, reproduces each variable. Trials recur at growing intervals, and whenever a new
+variable changes or the remaining candidate rules disagree.
 
-The shards of a replica compute a trial together, although their variables may differ, as timers and
-counts of local work do. So they agree on each decision to compute an item.
+The shards of a replica must compute a trial together, although variables such as timers may differ
+between shards. The shards therefore agree on each decision to compute an item.
 """
 
 from __future__ import annotations
@@ -59,12 +62,12 @@ from .rounds import RoundKind, Workers, is_power_of_two
 
 _ITEM_BYTES_MAX = 1 << 20  # Anything larger is probably an activation.
 _ONCE_BYTES_MAX = 64 << 20
-_TRIAL_SPACING = 8  # Each periodic trial comes after so many times the steps of the last.
-_TRIAL_ITEMS = 4  # unless these leave a rule open
-_FAR_AHEAD = 1_000_003  # A counter that is advanced by so much passes its thresholds.
-_TOO_LARGE = ("too large",)  # in the place of a packed value
+_TRIAL_SPACING = 8  # The step number grows by about this factor between periodic trials.
+_TRIAL_ITEMS = 4  # A trial takes this many items, and then all if a merge rule is still ambiguous.
+_FAR_AHEAD = 1_000_003  # A trial adds this to a counter, to pass thresholds such as a warm-up.
+_TOO_LARGE = ("too large",)  # This marker replaces a value that is too large to send.
 
-# It has a holder, its key, the new value, and the old one if that is a scalar.
+# An effect is a holder's path, the changed key, the new value, and the old value if it is a scalar.
 Effect = tuple[Path, Hashable, Packed, Any]
 Observe = Callable[[int], object]  # computes an item again, and returns a digest of its result
 
@@ -73,19 +76,20 @@ class Findings:
     """What a worker has learnt of the script's side effects."""
 
     def __init__(self) -> None:
-        # All workers have the same of these two, and checkpoints hold them.
+        # The candidate merge rules of each variable, and the step of the next trial for each kind
+        # of round, are equal on all workers. Checkpoints store both.
         self.rules: dict[Path, list[str]] = {}
-        self.next_trials: dict[str, int] = {}  # steps, by kind of round
+        self.next_trials: dict[str, int] = {}
 
-        self.rounds = collections.Counter[str]()  # by call
-        self.set_up = set[str]()  # what has stayed on this worker
+        self.rounds = collections.Counter[str]()  # the number of rounds so far, by call
+        self.set_up = set[str]()  # the names of variables whose changes have stayed on this worker
         self.has_threads = False
         self.changes_inputs = False
 
 
 @dataclasses.dataclass
 class SideEffects:
-    """The side effects of one round, which `call` names."""
+    """Collects and merges the side effects of one round. `call` names the script's call."""
 
     census: Census
     registry: StateRegistry
@@ -102,18 +106,18 @@ class SideEffects:
         self._is_thorough: bool | None = None  # until the census is up to date
         self._next = 0  # the item that may continue from `_latest`
         self._latest: Values = {}
-        self._by_item: Values = {}  # each changed place's values
-        self._labels: dict[Place, Path] = {}  # its key in `Findings.rules`
-        self._final: Values | None = None  # after all items, if they have run in order here
-        self._dropped: list[Place] = []  # whose values have not arrived
-        self._is_ahead = False  # Counters are advanced, and the item has not failed for it.
-        self._inputs: dict[int, Backup] = {}  # of the items that have changed theirs
+        self._by_item: Values = {}  # for each changed place, its value after each item
+        self._labels: dict[Place, Path] = {}  # each place's key in `Findings.rules`
+        self._final: Values | None = None  # the values after all items, if all ran here in order
+        self._dropped: list[Place] = []  # the places whose values were too large to send
+        self._is_ahead = False  # True while an item runs with advanced counters and has not raised.
+        self._inputs: dict[int, Backup] = {}  # the original inputs that items changed in place
         self._written: set[Holder] = set()  # large tensors, of which the census has no copy
         self._activations: set[Place] = set()  # where a single worker has put large values
 
     @contextlib.contextmanager
     def item(self, number: int) -> Iterator[Changes]:
-        """Surrounds an item. Afterwards, the dict that it yields has its share for `finish`."""
+        """Surrounds an item, and yields its report for `finish`, which is filled at the end."""
         report: Changes = {}
         if not self.workers.may_restart:  # Under plain `python`, the effects just happen.
             yield report
@@ -171,7 +175,7 @@ class SideEffects:
 
     @contextlib.contextmanager
     def calling(self) -> Iterator[None]:
-        """Surrounds the script's function, which may fail on a count that we have made up."""
+        """Surrounds the script's function, and ignores its error while counters are advanced."""
         try:
             yield
         except Exception:
@@ -198,7 +202,7 @@ class SideEffects:
             (holder.path(), key, packer.packed.get((holder, key), _TOO_LARGE), _scalar(old))
             for (holder, key), old in recorded_at(self._latest).items()
         ]
-        # The order of a dict is not sent. A single worker repeats it after the dict's entries.
+        # A dict's key order is not sent. A single worker restores the order after the entries.
         tables = (each for each in changed if type(each) is Table and each.is_reordered())
         orders: Values = {(each, ORDER): list(each.read()) for each in tables}
         if self._is_alone:
@@ -222,7 +226,9 @@ class SideEffects:
         return effects
 
     def _staying(self, values: Values, objects: dict[Place, bool]) -> list[Place]:
-        """Returns the changes that cannot be undone, and those that belong with them."""
+        """Returns the places whose changes stay on this worker instead of being undone and sent.
+
+        Such a change cannot be undone, or belongs with one that cannot, as a flag with a hook."""
         with_objects = {holder for holder, _ in objects}
         has_new_objects = any(type(holder) is not Cursor for holder in with_objects)
         flags = {place for place, value in values.items() if type(value) in (bool, str)}
@@ -247,7 +253,7 @@ class SideEffects:
         return [place for place in values if stays(*place)]
 
     def _is_setup(self, holder: Holder, key: Hashable, value: object) -> bool:
-        """Whether a library has made this change for the first time, as each worker's will."""
+        """Whether a change is a library's lazy setup, which each worker will repeat by itself."""
         if isinstance(holder.value, torch.nn.Module) and type(value) in (bool, str):
             self.registry.latches.setdefault(holder.value, set()).add(str(key))
         if _moves_on(holder, key):
@@ -257,9 +263,9 @@ class SideEffects:
         return is_first and not holder.is_scripts_own()
 
     def finish(self, reports: list[Changes], observe: Observe | None) -> None:
-        """Makes the changes of all items. Raises Unsupported if they depend on each other.
+        """Applies the changes of all items. Raises Unsupported if the items depend on each other.
 
-        A worker that only passes the round on its way to a saved position does not `observe`."""
+        `observe` is None on a restarted worker that replays the round to reach a saved position."""
         self.workers.warn_once(
             [name for each in reports for name in each.get("tables", ())],
             "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
@@ -299,7 +305,7 @@ class SideEffects:
         assign_all(merged)
 
     def _unpack(self, reports: list[Changes]) -> list[str]:
-        """Reads the items' changes, and returns the names of those that have not arrived."""
+        """Reads the items' changes into `_by_item`, and returns the names of dropped variables."""
         cumulative = [n for n, each in enumerate(reports) if each.get("is_cumulative")]
         dropped = []
         for number in range(max(cumulative, default=0), self.count):
@@ -318,13 +324,13 @@ class SideEffects:
                     else:
                         new = unpacker.entry(holder, packed)
                         if self.findings.rules.get(self._labels[holder, key]) == ["sum"]:
-                            # The workers' sums differ if only the main process resets its own.
+                            # Add only the increment, since the main process may reset its sum.
                             with contextlib.suppress(TypeError):
                                 new = new + (_scalar(old) - start)
                         self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
                 except KeyError:
                     dropped.append(".".join(map(str, (*path, key))))
-        # An object that the items also replace says nothing of the next one at its path.
+        # The rules learnt for an object that the items replace must not apply to its successor.
         for holder, key in self._labels:
             if (holder.parent, holder.key) in self._labels and not _is_trl_sum(holder, key):
                 self._labels[holder, key] += ("replaced",)
@@ -348,7 +354,9 @@ class SideEffects:
         return not is_sum or is_growing or isinstance(holder.value, set)
 
     def _merge(self, observe: Observe | None) -> Values:
-        """Without `observe`, it holds no trial and learns nothing."""
+        """Returns the merged value of each changed place, and holds a trial if one is due.
+
+        Without `observe`, no trial is held, and the known merge rules stay as they are."""
         by_place = self._by_item
         labels = self._labels
         rules = self.findings.rules if observe else dict(self.findings.rules)
@@ -381,7 +389,7 @@ class SideEffects:
                 results = options(place, count)
                 rules[labels[place]] = [k for k in results if _agree(place, results[k], right)]
             self._advance_counters(observe, [p for p in doubtful if rules[labels[p]] == ["sum"]])
-            # These change only when one item follows another.
+            # Some places change only when one item follows another, and so cannot be merged.
             self._report_unmerged([p for p in observed if p not in labels and not _is_trl_sum(*p)])
             # No rule makes an object that the first item creates and the others fill.
             is_due = any(_old(place) is MISSING and not options(place) for place in by_place)
@@ -402,7 +410,7 @@ class SideEffects:
         return merged
 
     def _is_discarded(self, holder: Holder) -> bool:
-        """Whether the items have replaced the only reference to it, as that to a scratch dict."""
+        """Whether the items have replaced the only reference to an object, as to a scratch dict."""
         parent = holder.parent
         if parent is None or holder.referrers - {id(parent.value)}:
             return False
@@ -432,7 +440,7 @@ class SideEffects:
             return
         with self._repeating():
             present = observe(0)
-            assign_all(ahead)  # It is undone with the item's own changes.
+            assign_all(ahead)  # The advance is undone with the item's own changes.
             self._is_ahead = True
             later = observe(0)
             has_failed = not all(self.workers.of_shards(self._is_ahead))
@@ -465,7 +473,7 @@ def _moves_on(holder: Holder, key: Hashable) -> bool:
 
 
 def _undo_tables(changed: list[Holder]) -> list[str]:
-    """Resets each module of compat.POSITION_TABLES that has replaced a buffer, and names it."""
+    """Resets the compat.POSITION_TABLES modules that replaced a buffer, and returns their names."""
     names = []
     for buffers in changed:
         owner = buffers.owner()

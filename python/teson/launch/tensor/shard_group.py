@@ -1,11 +1,12 @@
-"""How the workers of a replica get each other's tensors.
+"""Transfers sharded tensors between the workers of one replica.
 
-Their items may take different paths through the model. So a worker that needs something starts a
-*negotiation*: all say what they want, and the transfers that follow from that run while they
-compute on. A worker that has finished keeps negotiating until all have.
+The workers' items may take different paths through the model, so the order of collectives is not
+known in advance. A worker that needs a tensor starts a *negotiation*: the workers all-gather their
+requests, and the resulting transfers overlap with their computation. A worker that has finished its
+item keeps negotiating until every worker has finished.
 
-Once a training pass has repeated, the workers follow its schedule instead. One that leaves the
-recorded path still takes part in the remaining transfers, and then tells the others.
+Once a training pass has repeated, the workers follow its recorded schedule instead. A worker that
+leaves the recorded path still takes part in the remaining transfers, and then tells its peers.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ SHARDS_DIVERGED = (
 )
 
 
-# A sliced tensor has several, each of which has an equal slice of the bytes, in this order.
+# An owner is a rank. A sliced tensor has a tuple of ranks, which hold equal slices in that order.
 Owner = Union[int, tuple[int, ...]]
 
 
@@ -54,10 +55,10 @@ class ShardedStorage:
         self.place(owner, data)
         self.elements = math.prod(like.shape)
         self.size = self.elements * like.dtype.itemsize
-        self.placed_among = 0  # elements of the module in which it has been balanced
-        self.is_replaced = False  # Its parameter has another by now.
-        self.source: StorageWeakRef | None = None  # the ordinary memory that it has come from
-        self.version = 0  # All workers count its writes.
+        self.placed_among = 0  # the elements of the module within which owners were balanced
+        self.is_replaced = False  # whether the parameter has since moved to another storage
+        self.source: StorageWeakRef | None = None  # the tensor's memory before it was sharded
+        self.version = 0  # the number of writes, which all workers count
         self.number = group.add(self)
 
     def place(self, owner: Owner, data: Any) -> None:
@@ -77,7 +78,7 @@ class ShardedStorage:
         return view
 
     def own_slice(self, values: torch.Tensor) -> torch.Tensor:
-        """An owner's part of the whole bytes, or of a tensor that is laid out like them."""
+        """Returns this owner's slice of `values`: the whole bytes, or a tensor of that layout."""
         if len(self.owners) == 1:
             return values
         return values.chunk(len(self.owners))[self.owners.index(self.group.rank)]
@@ -130,7 +131,7 @@ class ShardGroup:
 
     @contextmanager
     def running(self, wave: Wave) -> Iterator[None]:
-        """Surrounds this worker's item, and then serves the others until the wave is complete."""
+        """Surrounds this worker's item, and then serves its peers until the wave is complete."""
         held = self._begin(wave.schedule) if wave.schedule else []
         self._wave = wave
         try:
@@ -144,7 +145,9 @@ class ShardGroup:
             wave.schedule.end()
 
     def _begin(self, schedule: Schedule) -> list[ShardedStorage]:
-        """Follows it if all workers have its storages as they were. These must then stay alive."""
+        """Begins a pass, which follows `schedule` if its storages are unchanged on all workers.
+
+        Returns those storages, which the caller must keep alive until the pass ends."""
         owners = schedule.owners() if schedule.is_steady else {}
         held = [
             storage
@@ -194,7 +197,7 @@ class ShardGroup:
         return found
 
     def barrier(self, value: Any = None) -> list[Any]:
-        """Serves the others until all have come here. Returns everybody's `value`, as JSON."""
+        """Serves requests until all workers arrive, and returns each worker's JSON `value`."""
         reduction = self._wave.reduction if self._wave else None
         while True:
             agreement = self._negotiate((), is_done=True, value=value)[1]
@@ -206,7 +209,9 @@ class ShardGroup:
         return agreement.values
 
     def wait_for_experts(self, request: Any) -> list[Any]:
-        """Serves the others until each has a request too, or is done. Returns these, or None."""
+        """Serves requests until every worker has a request for experts too, or is done.
+
+        Returns the requests by rank, with None for a worker that is done."""
         while True:
             agreement = self._negotiate((), is_done=False, value=request)[1]
             if requests := _requests_in(agreement):
@@ -217,14 +222,16 @@ class ShardGroup:
             raise Refusal(SHARDS_DIVERGED)
 
     def start(self, transfers: Transfers) -> None:
-        """Starts transfers, after the previous ones have finished. All workers call it."""
+        """Starts `transfers` after the previous transfers finish. All workers must call this."""
         self.finish()
         self._native.teson_script_transfer(*transfers.calls())
         self._running = transfers
 
     def finish(self) -> None:
-        """Waits for the transfers that were started last. During a training pass only the device
-        waits, so the host runs ahead of it, and negotiates while it computes."""
+        """Waits for the transfers that were started last.
+
+        During a training pass only the device waits, so the host can negotiate while the device
+        computes."""
         transfers = self._running
         self._running = None
         if transfers is not None:
@@ -254,7 +261,7 @@ class ShardGroup:
         return self._transfer(request.parts, agreement, reduction), agreement
 
     def _leave(self, schedule: Schedule, reduction: Reduction) -> None:
-        """The others count on the rest of the schedule, so this runs it without computing."""
+        """Runs the schedule's remaining transfers without computing, since peers expect them."""
         schedule.is_left = True
         while schedule.ahead:
             request, agreement = schedule.ahead.popleft()
@@ -320,7 +327,7 @@ class ShardGroup:
         return part, owner
 
     def _make_room(self, part: StorageRef, slices: Gathered) -> torch.Tensor:
-        """Returns where the whole part will be, and adds its slices."""
+        """Returns the buffer for the whole `part`, and adds that buffer's slices to `slices`."""
         storage = self.storages[part.number]
         if storage.owner == self.rank:
             return slices.setdefault(part, self._own_bytes(part))

@@ -1,15 +1,15 @@
-"""A tensor that one worker of a replica has, and all can use.
+"""ShardedTensor, which one worker of a replica (the *owner*) stores, and every worker can use.
 
-It keeps its shape, dtype and place in autograd everywhere. What an operator does depends on where
-it is called:
+The tensor has the same shape, dtype and place in autograd on all workers. How an operator runs
+depends on where the script calls it:
 
-- In an item, it runs on gathered copies. Views and casts to a narrower dtype stay lazy, so autograd
-  saves no weights, and weights travel in the compute dtype.
-- Elsewhere all workers call it. If the tensors that it writes, or else those that it reads, have
-  one owner, it runs there alone, and its result is sharded too. That shards any optimizer.
+- In an item, such as a microbatch, the operator runs on gathered copies. Views and casts to a
+  narrower dtype stay lazy, so autograd saves no weights, and weights travel in the compute dtype.
+- Outside items, all workers call the operator. If its written tensors, or else its inputs, have
+  one owner, only that owner computes, and the result is sharded too. This shards any optimizer.
 - Fused experts and very large matrices are sliced among several owners. An element-wise operator
-  then runs on each, and a reduction to a scalar on the first.
-- In all other cases every worker fetches the tensors, and runs it.
+  then runs on each owner, and a reduction to a scalar runs on the first owner.
+- In all other cases, every worker gathers the tensors and runs the operator.
 """
 
 from __future__ import annotations
@@ -44,21 +44,21 @@ WRITTEN_IN_ITEM = (
     "an item or job.once() changes a sharded parameter on one worker only; return what the change "
     "needs, and make it after the call"
 )
-# What raw pointers point to, until the next call of the job begins or ends.
+# These gathered copies keep `data_ptr()` valid until the next call of the job begins or ends.
 _lent: dict[tuple[StorageRef, int], torch.Tensor] = {}
 
 
 class _Cast:
     def __init__(self, source: torch.dtype, target: torch.dtype) -> None:
         self.dtypes = source, target
-        self.copy: torch.Tensor | None = None  # once it has been written to
+        self.copy: torch.Tensor | None = None  # the cast's values, once an operator writes to it
 
 
 class ShardedTensor(torch.Tensor):
     backing: ShardedStorage
     _cast: _Cast | None
-    _geometry: Geometry  # It is faster to read than torch's properties.
-    _is_param = False  # torch sets it on a parameter.
+    _geometry: Geometry  # This copy is faster to read than torch's properties.
+    _is_param = False  # torch sets this attribute on a parameter.
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
@@ -80,8 +80,10 @@ class ShardedTensor(torch.Tensor):
     def of(
         group: ShardGroup, owner: Owner, like: torch.Tensor, device: torch.device, values: Any
     ) -> ShardedTensor:
-        """Only an owner needs `values`: its slice, if there are several. It takes over their
-        memory if that is laid out alike."""
+        """Returns a new sharded tensor with the shape and dtype of `like`.
+
+        Only an owner needs `values`, which is its slice if there are several owners. The new tensor
+        takes over the memory of `values` if the layouts match."""
         like = on_meta(torch.empty_like, like)
         data = None
         owners = ranks_of(owner)
@@ -111,12 +113,12 @@ class ShardedTensor(torch.Tensor):
 
     @property
     def is_stored_parameter(self) -> bool:
-        """Whether it is a parameter, and no lazy cast."""
+        """Whether this tensor is a parameter itself, and not a lazy cast of a parameter."""
         return self._is_param and self._cast is None
 
     @property
     def is_sliced(self) -> bool:
-        """Whether it has several owners, each of which has some of its rows."""
+        """Whether this tensor's rows are divided evenly among several owners."""
         slices = len(self.backing.owners)
         is_whole = self.nbytes == self.backing.size and self.is_contiguous() and self.ndim > 0
         return slices > 1 and is_whole and len(self) % slices == 0
@@ -127,11 +129,11 @@ class ShardedTensor(torch.Tensor):
         return len(self.backing.owners) == 1 or self.is_sliced
 
     def within(self, data: torch.Tensor) -> torch.Tensor:
-        """This tensor, given the bytes of its part."""
+        """Returns this tensor as an ordinary view of `data`, the gathered bytes of its `part`."""
         return self._geometry.view_of(data)
 
     def within_cast(self, data: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """This tensor in `dtype`, given the bytes of its storage after that cast."""
+        """Returns this tensor as a view of `data`, the bytes of its storage cast to `dtype`."""
         return data.view(dtype).as_strided(*self._geometry[:3])
 
     def laid_out_like(self, like: torch.Tensor) -> ShardedTensor:
@@ -165,7 +167,7 @@ class ShardedTensor(torch.Tensor):
     def __torch_dispatch__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         return _rule_for(func)(func, args, kwargs or {})
 
-    # These reach memory without an operator.
+    # The following methods access memory without going through `__torch_dispatch__`.
     def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return repr(full_tensor(self))
 
@@ -260,9 +262,9 @@ def _written(func: OpOverload, args: Any, kwargs: Any) -> list[torch.Tensor]:
 @functools.cache
 def _rule_for(func: OpOverload) -> Callable[[Any, Any, Any], Any]:
     if func.is_view and func.has_kernel_for_dispatch_key(_COMPOSITE):
-        # Inference mode does not take `reshape` or `to` apart, which may copy.
+        # Inference mode does not decompose `reshape` or `to`, although both may copy.
         return lambda func, args, kwargs: func._op_dk(_COMPOSITE, *args, **kwargs)
-    if func in (_aten._conj.default, _aten._neg_view.default):  # Their bits are not geometry.
+    if func in (_aten._conj.default, _aten._neg_view.default):  # Geometry lacks these flags.
         return lambda func, args, _: func(full_tensor(args[0]))
     if func.is_view:
         return _view
@@ -276,7 +278,7 @@ def _rule_for(func: OpOverload) -> Callable[[Any, Any, Any], Any]:
 
 
 def _read(func: OpOverload, args: Any, kwargs: Any) -> Any:
-    """The short way for most operators of a pass, which only read their weights."""
+    """Runs an operator that writes no argument. This is the fast path for most of a pass."""
     for each in args:
         if type(each) is ShardedTensor and each.backing.group.in_wave:
             return func(*map(full_tensor, args), **kwargs)
@@ -327,7 +329,7 @@ def _view_in_place(func: OpOverload, args: Any, kwargs: Any) -> Any:
 
 
 def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
-    """An update or a norm runs once on each owner, and anything else one tensor at a time."""
+    """Runs a foreach or fused operator: updates and norms by owner, the rest tensor by tensor."""
     count = len(args[0])
     lists = {i for i, x in enumerate(args) if isinstance(x, (list, tuple)) and len(x) == count}
 
@@ -341,7 +343,7 @@ def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
     results: list[torch.Tensor] = []
     written = lists & {index for index, _ in _written_arguments(func)}
     rest = [None if index in lists else each for index, each in enumerate(args)]
-    # Unless the other arguments must travel, an owner makes its update, and all count it.
+    # If no other argument needs a transfer, each owner updates alone. All workers bump versions.
     is_separable = batches and not (
         _written(func, rest, kwargs) or _sharded(tensors_in((rest, kwargs)))
     )
@@ -359,7 +361,9 @@ def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
 
 
 def _by_owner(func: OpOverload, args: Any, lists: set[int]) -> list[list[int]]:
-    """Groups the indices of the `lists` among `args`, if their owners can compute each alone."""
+    """Groups a foreach operator's list indices by owner, or returns [] if owners must communicate.
+
+    `lists` has the positions of the list arguments in `args`."""
     must_be_sharded = {0, *(index for index, _ in _written_arguments(func))}
     owners = list(map(owner_of, args[0]))
     if None in owners or not args[0][0].backing.group.in_lockstep:
@@ -382,7 +386,7 @@ def _by_owner(func: OpOverload, args: Any, lists: set[int]) -> list[list[int]]:
 def _norms(
     func: OpOverload, args: Any, kwargs: Any, batches: list[list[int]]
 ) -> list[torch.Tensor]:
-    """Returns ordinary tensors. Their values take one exchange, however many the owners are."""
+    """Returns the norms as ordinary tensors on every worker, with one exchange for all owners."""
     tensors, *options = args
     own: list[tuple[int, float]] = []
     by_kind: dict[object, list[int]] = {}
@@ -418,7 +422,7 @@ def _compute(func: OpOverload, args: Any, kwargs: Any) -> Any:
     if any(len(each.backing.owners) > 1 for each in sharded):
         result = _compute_sliced(func, args, kwargs, tensors, written)
     elif is_random and len(tensors) == len(targets) == 1:
-        # It overwrites its tensor. The others draw too, so that their generators stay alike.
+        # The operator overwrites its tensor. All workers draw, so that their generators stay equal.
         local = targets[0].local()
         if local is None:
             view = targets[0]
@@ -455,8 +459,10 @@ def _compute(func: OpOverload, args: Any, kwargs: Any) -> Any:
 
 
 def _side_results(func: OpOverload, written: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Returns the ordinary tensors that an update of larger sharded ones also writes, such as a
-    scaler's flag or an 8-bit optimizer's scales. The owner sends these instead of the operands."""
+    """Returns the small ordinary tensors that an update of sharded tensors also writes.
+
+    Examples are a GradScaler's flag and an 8-bit optimizer's scales. The owner sends these results,
+    so that the other workers need not gather the operands."""
     targets = _sharded(written)
     if not targets or func._schema.returns or not targets[0].backing.group.in_lockstep:
         return []

@@ -1,7 +1,7 @@
 """Finds, saves and restores a script's loaders, iterators and random number generators.
 
 The script need not pass these to `job.keep`. An iterator cannot be serialized, so a restarted
-worker calls its own as often as the saved one was called (tape.py), and checks the last value.
+worker advances its own iterator by the saved number of calls (tape.py), and checks the last value.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Generators(NamedObjects):
 class _FoundIterator(TapedIterator):
     """A generator or another iterator in one of the script's variables."""
 
-    _running = 0  # calls of such iterators, one within the other
+    _running = 0  # the number of nested `__next__` calls of these iterators
 
     def __init__(self, source: Iterator[Any], tape: Tape, progress: Progress) -> None:
         super().__init__(source, tape)
@@ -74,10 +74,10 @@ class _FoundIterator(TapedIterator):
             value = call(self.fetch)
         finally:
             _FoundIterator._running -= 1
-        self.tape.is_repeatable &= self._progress() == before  # It has not called the job.
+        self.tape.is_repeatable &= self._progress() == before  # A generator must not call the job.
 
-        # The script may change a batch in place, so that is stamped at once. It will hardly change
-        # one of thousands of tokens, which is stamped only when needed.
+        # The script may change a batch in place, so a batch is hashed at once. A single token out
+        # of thousands is unlikely to change, and is hashed only when needed.
         if is_observed:
             self.last_stamp = partial(int, stamp(value))
         else:
@@ -96,7 +96,7 @@ class DataSources:
         self._goal: StateDict = {}  # the journals at the position that this worker seeks
 
     def seek(self, saved: StateDict | None) -> None:
-        """Sets the result of `save` that this worker is heading for, or None once it is there."""
+        """Sets the saved state that this worker is replaying towards. None ends the replay."""
         self._goal = saved["loaders"] if saved else {}
 
     def begin_pass(self, journal: LoaderJournal) -> LoaderPass:
@@ -140,7 +140,7 @@ class DataSources:
         return found
 
     def _is_untaped_iterator(self, value: object) -> bool:
-        """Whether it is one of Python's own iterators, whose calls a restart could repeat."""
+        """Whether `value` is one of Python's own iterators, whose calls a restart could repeat."""
         cls = type(value)
         if not hasattr(cls, "__next__") or cls.__module__ not in ("builtins", "itertools"):
             return False
@@ -154,8 +154,8 @@ class DataSources:
     def _needs_loaded_state(self, source: object) -> bool:
         """Whether `source` uses something that a new worker lacks while it repeats the calls.
 
-        That is a variable which the loop assigns, or kept state other than counters, weights and
-        random number generators."""
+        The worker lacks the variables that the loop assigns, and all kept state other than
+        counters, weights and random number generators."""
 
         def is_harmless(kept: object) -> bool:
             if type(kept) is dict and kept:
@@ -175,7 +175,7 @@ class DataSources:
         return is_stream and not loader.num_workers and self._needs_loaded_state(loader.dataset)
 
     def random_state(self) -> RandomState:
-        """Returns the state of the global generators, and of those that were found last."""
+        """Returns the state of the global generators, and of the script's own generators."""
         return randomness.get_state(), self._generators.state()
 
     def set_random_state(self, state: RandomState) -> None:
@@ -185,7 +185,7 @@ class DataSources:
         self._generators.load(found_state)
 
     def save(self, roots: list[Variable]) -> StateDict:
-        """Returns where all loaders are, and all sources in these variables."""
+        """Returns the positions of all loaders, and of the iterators and generators in `roots`."""
         iterators = {}
         passes = {}
         lost = []

@@ -42,14 +42,14 @@ GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.rand
 
 
 class UncomparedState:
-    """State that may differ between workers, since it has timings. The leader's is saved."""
+    """State that may differ between workers, such as timings. The leader's copy is saved."""
 
     def owners(self) -> list[tuple[str, object]]:
         """Returns the objects whose attributes it saves, with their names."""
         return []
 
     def prepare_save(self) -> None:
-        """Precedes a `state_dict` that is stored, and so must be exact at any cost."""
+        """Is called before a `state_dict` that will be stored, which must be exact at any cost."""
 
 
 def new_generator(cls: type) -> object:
@@ -99,7 +99,7 @@ def load_state(kept: Any, state: Any) -> None:
 
 
 def saves_no_attributes(kept: object) -> bool:
-    """Whether it has torch's own `state_dict`, which holds only `state` and `param_groups`."""
+    """Whether `kept` uses `Optimizer.state_dict`, which holds only `state` and `param_groups`."""
     return getattr(type(kept), "state_dict", None) is Optimizer.state_dict
 
 
@@ -148,10 +148,10 @@ class StateRegistry:
     """The kept objects by name. Frozen parameters that never changed are compared, not saved."""
 
     def __init__(self, prepare: Callable[[Any], object] = lambda _: None) -> None:
-        """`prepare` gets each new object."""
+        """`prepare` is called with each newly registered object."""
         self._prepare = prepare
         self.objects: NamedObjects = {}
-        self.loaders: NamedObjects = {}  # of torchdata, which their journals save
+        self.loaders: NamedObjects = {}  # torchdata's loaders, which their journals save
         # A trainer is not kept outside its training, but its evaluations have side effects too.
         self.evaluating: list[tuple[str, object]] = []
         # Flags by which a module notes what it has set up in this process, such as its hooks.
@@ -163,7 +163,10 @@ class StateRegistry:
         self._loops = 0
 
     def add(self, name: str, kept: Any, is_initial: bool) -> None:
-        """`is_initial`: no step has been taken, so a replacement will have the same values."""
+        """Registers an object under `name`. Raises Refusal if it cannot be restored in place.
+
+        `is_initial` means that no step has been taken, so a restarted worker has the same values.
+        """
         parts: list[tuple[Any, Any]] = []
         if isinstance(kept, (dict, list, tuple)):
             parts += kept.items() if isinstance(kept, dict) else enumerate(kept)
@@ -225,7 +228,7 @@ class StateRegistry:
 
     @contextmanager
     def in_loop(self) -> Iterator[None]:
-        """Only loops reuse the index, since it would hold weights that a script frees later."""
+        """Caches `index()` during a loop. Elsewhere the cache would keep freed weights alive."""
         self._loops += 1
         try:
             yield
@@ -271,7 +274,7 @@ class StateRegistry:
         return self.index().trainable()
 
     def fingerprint(self) -> Digests:
-        """Returns digests of all kept state, by what a message calls each part. They are stored."""
+        """Returns digests of all kept state, by their names in messages. Witnesses store them."""
         digests: Digests = {}
         index = self.index()
         for name, kept in self.objects.items():
@@ -419,7 +422,7 @@ class StateRegistry:
             _load_settings(self.objects[name].get_submodule(path), settings)
 
     def retire(self, name: str, as_name: str) -> None:
-        """A finished training's module is still saved, for as long as the script holds on to it."""
+        """Unregisters a finished training's module, which is saved while the script holds it."""
         self._retired[as_name] = weakref.ref(self.objects.pop(name)), self._constants.pop(name)
 
     def retired(self) -> dict[str, StateRegistry]:

@@ -60,7 +60,7 @@ class SentGradient(torch.Tensor):
 
 
 class _Seen(NamedTuple):
-    """A bucket's gradients when it became complete."""
+    """A bucket's gradients and their versions, at the moment when the bucket became complete."""
 
     gradients: list[torch.Tensor]
     versions: list[int]
@@ -86,7 +86,7 @@ def _norms_of_pieces(vectors: list[torch.Tensor]) -> Sequence[torch.Tensor]:
 
 
 def _on_first_owner(sliced: Any) -> list[torch.Tensor]:
-    """Returns its elements there, and nothing elsewhere. All shards call it."""
+    """Gathers a sliced tensor on its first owner, and returns [] elsewhere. This is collective."""
     group = sliced.backing.group
     first = sliced.backing.owners[0]
     found = group.fetch([sliced.part] if group.rank == first else ())
@@ -103,9 +103,10 @@ def _copy(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 class FlatGradients:
-    """The layout of one step's gradients in a flat buffer. The all-reduce overlaps a backward pass
-    only once an item has shown that the script leaves each gradient as autograd has first made
-    it."""
+    """Lays out one step's gradients in a flat buffer, and copies them in and out.
+
+    The all-reduce overlaps with the backward pass only after an item has shown that the script does
+    not change a gradient once autograd has accumulated it."""
 
     def __init__(self, names: TensorNames, may_overlap: bool | None, device: torch.device) -> None:
         """`may_overlap` is None while that is not known."""
@@ -136,7 +137,7 @@ class FlatGradients:
         return parameter.shape
 
     def _summed(self, total: torch.Tensor, index: int, convert: Convert | None) -> torch.Tensor:
-        """A parameter's part of `total`. `convert` gives it that dtype and a storage of its own."""
+        """Returns a parameter's view of `total`, or with `convert` its gradient in its dtype."""
         view = self._view(total, index)
         return convert(view, self._parameters[index].dtype) if convert else view
 
@@ -144,14 +145,16 @@ class FlatGradients:
         return values
 
     def _buckets(self) -> list[range]:
-        """Each parameter has its own while the script is being observed, or memory is short."""
+        """Returns the buckets as ranges of parameter indices.
+
+        Each parameter has its own bucket while `may_overlap` is unknown, or if memory is short."""
         capacity = _GPU_BUCKET_ELEMENTS if self._device.type == "cuda" else _BUCKET_ELEMENTS
         if self.may_overlap is None or self._is_large:
             capacity = -1
         return assign_buckets(self._sizes, self._alignment, capacity)
 
     def _gradients(self, bucket: range) -> list[Any]:
-        """Returns the `.grad` of its parameters, each of which may be None."""
+        """Returns the `.grad` of each parameter in `bucket`, which may be None."""
         return list(map(_GRADIENT, self._parameters[bucket.start : bucket.stop]))
 
     def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
@@ -172,8 +175,10 @@ class FlatGradients:
 
     @torch.no_grad()
     def _store(self, item: Item, bucket: range) -> None:
-        """Adds the bucket's gradients to the lane. Its first item overwrites it instead, and
-        zeroes the padding and the gradients that are missing."""
+        """Adds the bucket's gradients to the lane's buffer.
+
+        A lane's first item overwrites the buffer instead, and zeroes padding and missing gradients.
+        """
         assert item.gradient is not None
         flat = item.gradient.flat
         write = torch._foreach_copy_ if item.is_first else torch._foreach_add_
@@ -197,7 +202,8 @@ class FlatGradients:
     ) -> Iterator[None]:
         """Calls `on_complete` during a backward pass for buckets that have all their gradients.
 
-        A bucket has one hook. If that comes too early, later hooks look at the bucket again."""
+        Only a bucket's first parameter has a hook. If that hook fires before the bucket is
+        complete, the hooks of other buckets check the bucket again."""
         stream = torch.cuda.current_stream() if checks_stream else None
         strayed: set[range] = set()  # The all-reduce follows only one stream.
         pending: list[range] = []
@@ -228,8 +234,10 @@ class FlatGradients:
 
     @contextmanager
     def collecting(self, item: Item) -> Iterator[list[int]]:
-        """Surrounds an item, and leaves `.grad` as it was, since an audit follows its step's sum.
-        Afterwards, the list has the parameters that got no gradient."""
+        """Surrounds an item, and stores the item's gradients in its lane.
+
+        Afterwards, the yielded list has the indices of the parameters without a gradient. `.grad`
+        is left as it was, since an audit recomputes an item after the step's sum is in `.grad`."""
         listener = item.listener if self.may_overlap else None
         if item.gradient and item.is_first:
             item.gradient.release()
@@ -295,7 +303,7 @@ class FlatGradients:
 
     @torch.no_grad()
     def take(self, total: torch.Tensor, unused: set[int], borrows: bool) -> None:
-        """Adds the sum of all items to `.grad`. If that `borrows`, it overwrites `total`."""
+        """Adds `total`, the sum of all items, to `.grad`. `borrows` may overwrite `total`."""
         for bucket in self._buckets():
             parameters = self._parameters[bucket.start : bucket.stop]
             if (
@@ -336,8 +344,9 @@ class FlatGradients:
         return {name: math.sqrt(sum(squares[i::count])) for i, name in enumerate(self._names)}
 
     def squares(self, total: torch.Tensor) -> list[float]:
-        """The squared norms of pieces, since a long sum in fp32 loses digits. They are sorted and
-        without zeros, and so do not depend on the shards."""
+        """Returns the squared norms of pieces of `total`, since a long sum in fp32 loses digits.
+
+        The list is sorted and has no zeros, and so does not depend on the number of shards."""
         found: list[torch.Tensor] = []
         pieces: list[torch.Tensor] = []
         experts = expert_weights()

@@ -35,7 +35,7 @@ from .gradients import GPU_ALIGNMENT
 from .rounds import Item, RoundKind
 from .sharded_gradients import ShardedGradients
 
-# Smaller parameters stay whole until their module is kept, since it may never be.
+# Smaller parameters are sharded only once their module is kept, which may never happen.
 EARLY_BYTES_MIN = 256 << 10
 SLICED_ELEMENTS_MIN = 1 << 20
 _MOVED_ELEMENTS_MAX = 8 << 20
@@ -48,10 +48,10 @@ class ParameterSharding:
     """Assigns parameters to their owners, and runs waves of items on them."""
 
     def __init__(self, group: ShardGroup, window_mb: float | None, degree: int) -> None:
-        """`degree`: of expert parallelism."""
+        """`degree` is the degree of expert parallelism."""
         self.group = group
         self.dispatcher = ShardedDispatcher(group, degree)
-        self._model_elements = 0  # of the largest module that has been placed
+        self._model_elements = 0  # the elements of the largest module that has been placed
         self._prefetcher = WeightPrefetcher(group, window_mb)
         self._built = [0] * group.size  # bytes, by owner
         self._may_repeat_items = self._is_first_wave = True
@@ -86,8 +86,10 @@ class ParameterSharding:
     def place(
         self, parameters: dict[str, torch.Tensor], layers: Sequence[torch.nn.Module] = ()
     ) -> None:
-        """Gives them their owners, which depend only on their sizes and order, and so are
-        the same in all replicas. `layers`: the fused experts among them."""
+        """Assigns each parameter to its owners. `layers` are the modules with fused experts.
+
+        The owners depend only on the parameters' sizes and order, and so are equal in all replicas.
+        """
         shared: dict[object, ShardedTensor] = {}
         for name, parameter in parameters.items():
             if _can_shard(parameter):
@@ -144,8 +146,10 @@ class ParameterSharding:
             )
 
     def check_sources(self, kept: TensorNames) -> None:
-        """An ordinary tensor that shared a parameter's memory would no longer follow it. Workers
-        other than the owner can tell if there is one, since they have let go of that memory."""
+        """Raises Refusal if an ordinary tensor shares a sharded parameter's former memory.
+
+        Such an alias would miss the parameter's updates. Workers other than the owner can detect an
+        alias, since nothing else keeps that memory alive there."""
         for parameter, name in kept.items():
             if not isinstance(parameter, ShardedTensor):
                 continue
@@ -203,7 +207,8 @@ class ParameterSharding:
         gradients: ShardedGradients | None = None,
         is_unchanged: Callable[[], bool] = lambda: True,
     ) -> bytes:
-        """Computes this worker's item, if it has one, and serves the others until all are done.
+        """Computes this worker's item, if it has one, and serves its peers until all are done.
+
         `item.gradient` then has this worker's shard of the wave's summed `gradients`.
         `is_unchanged` tells whether the item's input is intact, as repeating it would require."""
         self._may_repeat_items &= is_unchanged()
@@ -211,7 +216,7 @@ class ParameterSharding:
         if gradients:
             # A round's later waves find weights that are still gathered.
             schedule = self._schedule_for((self._is_first_wave, item.ranks, *gradients.layout()))
-            # What has gone to other replicas could not be taken back.
+            # A wave cannot be repeated once its gradients have gone to other replicas.
             schedule.may_repeat = self._may_repeat_items and not item.listener
         self._is_first_wave = False
         wave = Wave(self._prefetcher.read, self.dispatcher.serve, gradients, schedule)
@@ -233,7 +238,7 @@ class ParameterSharding:
             self._repeats_min *= SCHEDULE_BACKOFF
 
     def retain_weights(self, device: torch.device) -> None:
-        """For an item that generates: gathered weights stay, in up to a quarter of a GPU."""
+        """Keeps gathered weights during generation, in up to a quarter of the GPU's memory."""
         if device.type == "cuda":
             self._prefetcher.retain(gpu_memory.capacity(device) // 4)
 
@@ -267,7 +272,7 @@ def _memory_of(tensor: torch.Tensor) -> object:
 
 
 def _slices_of(parameter: ShardedTensor, total: int, shards: int) -> int:
-    """A matrix that would overload its owner is cut into equal blocks of rows."""
+    """Returns the number of equal blocks of rows for a matrix that would overload one owner."""
     count = 1
     elements = parameter.numel()
     is_matrix = parameter.ndim == 2 and parameter.is_contiguous()

@@ -1,4 +1,4 @@
-"""Checks that a resumed script computes what the process that saved it went on to compute."""
+"""Checks that the first step after a resume equals the step that originally followed the save."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from teson.launch.state.values import Digests, digest, from_bytes
 
 from .rounds import Round, RoundKind
 
-_FORMAT = 1  # It changes whenever a digest does.
+_FORMAT = 1  # Raise this number whenever the way of computing a digest changes.
 _EFFECTS = b"is_cumulative"  # marks a result with side effects: see side_effects.py
 _FILES_MAX = 100
 _NONE_BYTES_MAX = 4096  # A longer value is not None.
@@ -51,8 +51,8 @@ class Witness:
         self._arithmetic = arithmetic
         self._fingerprint = fingerprint
         self._folder = pathlib.Path(process.settings["run_dir"], "witness")
-        self._step = 0  # of the save
-        self._seen: list[Observation] | None = None  # since then, while it is active
+        self._step = 0  # the step of the save
+        self._seen: list[Observation] | None = None  # the observations since the save, if active
         self._expected: list[Observation] | None = None
         self._writes = self._has_stepped = False
         self.doubt = ""  # why a difference need not be the script's fault
@@ -82,9 +82,9 @@ class Witness:
                     path.unlink(missing_ok=True)
 
     def check(self, step: int, of_shards: Callable[[Any], Any]) -> None:
-        """Starts to compare with the witness of the checkpoint of `step`, if it has one."""
+        """Starts to compare with the witness of checkpoint `step`. Warns if it has none."""
         self._step = step
-        # All shards follow the first one's file, since their hosts may see different ones.
+        # All shards use the first shard's file, since their hosts may see different files.
         arithmetic, expected = json.loads(of_shards(json.dumps(self._read()))[0])
         if not any("the gradient" in each for each in expected):
             self.warnings.append(
@@ -107,10 +107,10 @@ class Witness:
         return "", []
 
     def skipped_value(self, round_: Round) -> bytes | None:
-        """Returns the value with which a rehearsal may skip a `once`, or None if it must stop.
+        """Returns the value to use for a skipped `job.once`, or None if the rehearsal must stop.
 
-        A *rehearsal* computes a step only for its witness, so it must not run a `once`. It may skip
-        one that has just returned None, as logging does."""
+        A *rehearsal* computes a step only to record its witness, and so must not run a `job.once`.
+        A call may be skipped if its latest run returned None, as logging does."""
         step, value = self._latest.get(round_.claims["call"], (-2, b""))
         previous_step = self._step if self._has_stepped else self._step - 1
         if step >= previous_step and from_bytes(value, torch.device("cpu"))[0] is None:

@@ -13,11 +13,11 @@ import torch
 from teson.common.devices import tensor_at
 from teson.common.transfers import Transfers, tree_sum, zeros
 from teson.launch import Refusal
+from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.prefetch import WeightPrefetcher
-from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor, geometry_of

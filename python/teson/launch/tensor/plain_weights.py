@@ -23,8 +23,8 @@ from teson.launch.compat import TORCH
 
 from .layouts import Geometry
 from .prefetch import WeightPrefetcher
-from .schedule import StorageRef
 from .saved_hooks import active_hooks
+from .schedule import StorageRef
 from .sharded_compile import memory_of, never_compile, unchanged
 from .sharded_tensor import ShardedTensor
 

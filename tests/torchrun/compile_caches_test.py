@@ -22,6 +22,7 @@ def test_each_rank_keeps_its_own_graphs_through_restarts(case):
         text = expect(run, 0, *texts).text()
         assert weights(text) == weights(plain) and "differs" not in text, text
         assert text.count("graphs compiled: 0") == 2 and "in full" not in text, text
+        assert not list(case.folder.glob(f"{name}/compiled*"))
 
     finish("warm", CACHES="ab")
     assert not list(case.folder.glob("cache-?/fxgraph-*")), "a first start is as under torchrun"

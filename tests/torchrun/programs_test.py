@@ -89,11 +89,12 @@ def test_megatron_lm_takes_non_persistent_checkpoints_on_the_timer(case):
     variables = install("megatron")
     (slow := case.folder / "slow").touch()
     words = megatron_lm("out", "--non-persistent-ckpt-type=global")
+    (torn := case.folder / "out/non_persistent/iter_0000099").mkdir(parents=True)
     text = expect(start(case, "--snapshots=1", *words, **variables), 0).text()
     assert re.search(rf"resumed from step ([5-9]|1[0-2]) \({MATCHES}", text), text[-6000:]
     assert "should_save" not in text and "differs" not in text and "in full" not in text, text
     assert [each.name for each in case.folder.glob("out/iter_*")] == ["iter_0000030"]
-    assert len(list(case.folder.glob("out/non_persistent/iter_*"))) == 2
+    assert len(list(case.folder.glob("out/non_persistent/iter_*"))) == 2 and not torn.exists()
     slow.unlink()
     assert weights(text) == weights(torchrun(case, *megatron_lm("plain"), **variables))
 

@@ -10,7 +10,9 @@ import time
 
 attempt = os.environ["TORCHELASTIC_RESTART_COUNT"]
 os.makedirs(f"host-{attempt}", exist_ok=True)
-os.environ["TMPDIR"] = os.path.abspath(f"host-{attempt}")
+os.symlink(f"host-{attempt}", "next")
+os.replace("next", "tmp")  # The folder has the same path on every host.
+os.environ["TMPDIR"] = os.path.abspath("tmp")
 os.environ["TORCHINDUCTOR_COMPILE_THREADS"] = "1"  # The compilers' time then counts as ours.
 
 import torch  # noqa: E402

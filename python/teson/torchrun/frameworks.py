@@ -10,8 +10,10 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import shutil
 import signal
 import threading
+from pathlib import Path
 from typing import Any, Callable
 
 from teson.common.dependency import Original
@@ -173,18 +175,34 @@ def _adapt_megatron(saves: Saves, module: Any) -> None:
 
     It keeps every persistent checkpoint, and loads non-persistent ones only if their type is set.
     So the timer asks only if that type is "global": local checkpoints are lost with their node.
+    It loads a global one as "torch_dist", whatever format it has written.
     """
     if not hasattr(module, "checkpoint_and_decide_exit"):  # This is older than Megatron Core 0.10.
         return
     link = saves.link
     saved_iteration = None
+    options = module.get_args
 
     def is_non_persistent() -> bool:
-        return bool(module.get_args().non_persistent_ckpt_type == "global")
+        kind = options().non_persistent_ckpt_type, options().ckpt_format
+        return kind == ("global", "torch_dist")
+
+    @functools.cache  # It runs once: later, an asynchronous save may be in progress.
+    def remove_torn_checkpoints() -> None:
+        """Removes the folders above the tracker's iteration, which a kill during a save has left.
+
+        Megatron-LM's own cleanup keeps only the highest number, and would delete the complete one.
+        """
+        folder = options().non_persistent_global_ckpt_dir or f"{options().save}/non_persistent"
+        tracker = Path(folder, "latest_checkpointed_iteration.txt")
+        complete = int(tracker.read_text()) if tracker.exists() else 0
+        for each in Path(folder).glob("iter_*"):
+            if int(each.name.removeprefix("iter_")) > complete:
+                shutil.rmtree(each, ignore_errors=True)
 
     @patches.MEGATRON.wrap(f"{module.__name__}:train")
     def train(plain: Original, *args: Any, **keywords: Any) -> Any:
-        if module.get_args().save and not module.get_args().no_save_optim:
+        if options().save and not options().no_save_optim:
             offer_saves(link, by_script=is_non_persistent())
         try:
             return plain(*args, **keywords)
@@ -194,7 +212,12 @@ def _adapt_megatron(saves: Saves, module: Any) -> None:
     @patches.MEGATRON.wrap(f"{module.__name__}:save_checkpoint_and_time")
     def save(plain: Original, iteration: int, *args: Any, **keywords: Any) -> Any:
         nonlocal saved_iteration
-        saved_iteration = iteration
+        if not keywords.get("non_persistent_ckpt"):
+            saved_iteration = iteration
+        elif is_non_persistent():
+            saved_iteration = iteration
+            if link.rank == 0:
+                link.guarded(remove_torn_checkpoints)
         return plain(iteration, *args, **keywords)
 
     @patches.MEGATRON.wrap(f"{module.__name__}:checkpoint_and_decide_exit")

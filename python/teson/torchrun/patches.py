@@ -102,6 +102,7 @@ SHARDS = Dependency(
 )
 COMPILE_CACHES = SHARDS._replace(
     names={
+        "torch.compiler._cache:CacheArtifact": "populate_cache",
         "torch.compiler._cache:CacheArtifactManager": "_seen_artifacts",
         "torch._inductor.codecache:FxGraphCache": "_get_tmp_dir=",
         "torch._functorch._aot_autograd.autograd_cache:AOTAutogradCache": "_get_tmp_dir=",

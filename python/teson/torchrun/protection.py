@@ -21,6 +21,7 @@ from teson.torchrun import messages
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Verdict
 from teson.torchrun.mounts import mount_of
+from teson.torchrun.snapshots.files import remove
 
 # A rank that saves no weights may still save its random state, or its position in the data. So this
 # many other files get a backup between two steps.
@@ -161,7 +162,8 @@ class Protection:
         return target.parent if self._may_leave_traces else None
 
     def make_room(self, folder: Path) -> None:
-        """Frees the backups of a disk that is nearly full, and saves in place from now on."""
+        """Frees backups and compile caches on a nearly full disk. Later saves are in place."""
+        remove([self._folder.with_name("compiled")])
         self._saves_in_place = True
         self._on_unprotected()
         labels = [self.label(self._step), self._foreign_label()]

@@ -5,6 +5,7 @@ It saves after step 4, and resumes by itself.
 
 import os
 import sys
+from pathlib import Path
 
 import torch
 from faults import print_weights, strike
@@ -15,7 +16,12 @@ rank = int(os.environ["RANK"])
 attempt = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 # "ab aa" gives rank 1 a folder of its own at first, and rank 0's after a restart.
 cache = os.environ["CACHES"].split()[attempt][rank]
-os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.path.abspath(f"cache-{cache}")
+# As on a spare, the path stays the same.
+link = Path(f"cache-of-rank-{rank}").absolute()
+link.unlink(missing_ok=True)
+link.symlink_to(f"cache-{cache}")
+link.resolve().mkdir(exist_ok=True)
+os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(link)
 saved = f"{sys.argv[1]}-{rank}.pt"
 
 mesh = init_device_mesh("cpu", (2,))

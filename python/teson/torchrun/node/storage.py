@@ -77,5 +77,7 @@ class Storage:
         snapshot_files.remove(map(Path, order.snapshots), is_first_node)
         if order.is_last:
             self.restore(order)
+            if not order.kills:  # The script has succeeded.
+                snapshot_files.remove([self._kept.with_name("compiled")], is_first_node)
         for label in order.discard:
             snapshot_files.remove(KeptFiles(self._kept / label).folders(), is_first_node)

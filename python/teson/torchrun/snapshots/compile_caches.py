@@ -4,7 +4,10 @@ The ranks of a host share Inductor's cache folder. That is right for kernels, wh
 their source. But torch may give different ranks' graphs one key, and a rank that loads another's
 graph computes wrong results without an error (pytorch#188390). So each rank stores the cache
 entries that it has used in the run folder. After a restart, it looks for graphs only in folders of
-its own, which it fills from that archive. A first start uses the cache as under torchrun.
+its own, which it fills from that archive. A first start uses the cache as under torchrun, so the
+archive holds another rank's graph if the first start has loaded one.
+
+Ranks write archives only while their folder exists. Whoever needs the room removes the folder.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import gzip
 import os
 import pickle
 import re
+import shutil
 import sys
 import threading
 from pathlib import Path
@@ -23,17 +27,21 @@ from teson.common.file_events import muted
 from teson.common.replacing import replacing
 from teson.torchrun import patches
 from teson.torchrun.saves import Saves
+from teson.torchrun.snapshots import files
+
+# The free space that a job's archives need, in multiples of their size. Checkpoints need the rest.
+_ROOM = 20
 
 
 class CompileCaches:
     """The constructor installs the hooks. `autograd_cache` is that module of torch."""
 
     def __init__(self, saves: Saves, autograd_cache: Any) -> None:
-        module = sys.modules.get("torch.compiler._cache")
-        self._manager: Any = getattr(module, "CacheArtifactManager", None)
-        if not hasattr(self._manager, "_seen_artifacts"):  # torch is older than 2.8.
+        if not patches.COMPILE_CACHES.is_met():  # torch is older than 2.8.
             return
+        self._manager = sys.modules["torch.compiler._cache"].CacheArtifactManager
         self._link = saves.link
+        self._folder = Path(self._link.job.kept).with_name("compiled")
         self._cache = Path(autograd_cache.cache_dir())
         self._is_own: bool | None = None  # whether graphs are kept apart, once one is looked up
         self._restored: set[Any] = set()
@@ -45,8 +53,7 @@ class CompileCaches:
 
     def _archive(self) -> Path:
         link = self._link
-        name = f"{link.job.replica}-{link.rank}-of-{link.world_size}"
-        return Path(link.job.kept).with_name("compiled") / name
+        return self._folder / f"{link.job.replica}-{link.rank}-of-{link.world_size}"
 
     def _redirect(self, owner: str) -> None:
         @patches.COMPILE_CACHES.wrap(f"{owner}._get_tmp_dir")
@@ -59,16 +66,22 @@ class CompileCaches:
             if self._is_own is None:
                 is_unfinished = job.past["saves"] and not job.past["was_completed"]
                 self._is_own = bool(job.attempt or is_unfinished)
-                if self._is_own:
-                    self._link.guarded(self._restore_compile_cache)
+                self._link.guarded(self._restore_compile_cache)
             own = f"{folder}-{job.past['run_began_ns']}-{self._archive().name}"
             return own if self._is_own else folder
 
     @muted()
     def _restore_compile_cache(self) -> None:
-        if not self._archive().exists():
+        job = self._link.job
+        if job.options["snapshots"] == "off" or job.saves_in_place:
+            return files.remove([self._folder])
+        self._folder.mkdir(parents=True, exist_ok=True)
+        archive = self._archive()
+        if not self._is_own or not archive.exists():
             return
-        artifacts, cpu, libraries = pickle.loads(gzip.decompress(self._archive().read_bytes()))
+        cache, artifacts, cpu, libraries = pickle.loads(gzip.decompress(archive.read_bytes()))
+        if cache != self._cache:  # The user may have left a cache that confused the ranks' graphs.
+            return
         # The libraries were built with -march=native.
         for name, content in libraries.items() if cpu == _cpu_features() else ():
             if not (self._cache / name).exists():
@@ -95,8 +108,15 @@ class CompileCaches:
         pattern = re.escape(os.path.realpath(self._cache)) + r"/(.*\.so)\n"
         loaded = set(re.findall(pattern, Path("/proc/self/maps").read_text()))
         libraries = {name: (self._cache / name).read_bytes() for name in loaded}
-        with replacing(self._archive()) as file:
-            file.write(gzip.compress(pickle.dumps((artifacts, _cpu_features(), libraries)), 1))
+        content = gzip.compress(
+            pickle.dumps((self._cache, artifacts, _cpu_features(), libraries)), 1
+        )
+        try:
+            if shutil.disk_usage(self._folder).free > _ROOM * len(content) * self._link.world_size:
+                with replacing(self._archive()) as file:
+                    file.write(content)
+        except OSError:  # The folder is gone, or a quota is full, which `df` may not show.
+            files.remove([self._folder])
 
 
 def _cpu_features() -> list[str]:

@@ -75,8 +75,7 @@ std::string describe_system() {
 // Does what a run does, in a temporary folder.
 Result<std::string> try_storage(const fs::path& folder) {
   std::string scratch = folder / ".teson-doctor-XXXXXX";
-  if (::mkdtemp(scratch.data()) == nullptr)
-    return fail_errno(fmt::format("write in '{}'", folder.string()), errno);
+  if (::mkdtemp(scratch.data()) == nullptr) return fail_errno("write in", folder, errno);
   checkpoint::SystemDisk disk;
   const auto probed = job::RunLock::take(scratch, "lock", scratch, "").and_then([&](const auto&) {
     return checkpoint::Store(scratch, disk).probe();
@@ -115,10 +114,11 @@ Result<std::string> check_worker(Checkup& checkup) {
   const auto libtorch = cluster::torch_library_path();
   if (!is_built || (!libtorch && libtorch.error().kind == ErrorKind::invalid)) {
     checkup.show("commands",
-                 fmt::format("torchrun, run, and launch on CPUs work here\n"
-                             "train, and launch on GPUs, do not: {}",
+                 fmt::format("torchrun, launch and run work here\n"
+                             "train does not: {}",
                              libtorch ? "this build has no libtorch" : libtorch.error().message));
-    return "not examined";
+    return cluster::has_gpu_driver() ? cluster::describe_gpus(data::choose_python(""))
+                                     : "no GPU driver";
   }
   const auto devices = cluster::ask_worker({"devices"}, doctor_answer_max);
   if (devices) checkup.show("commands", "torchrun, launch, train and run work here");

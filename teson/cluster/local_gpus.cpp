@@ -10,6 +10,7 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/ceil_div.h"
 #include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
@@ -17,12 +18,15 @@
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
 #include "teson/cluster/programs.h"
+#include "teson/data/installed_python.h"
 
 namespace teson::cluster {
 namespace {
 
 // A driver may hang.
 constexpr Duration listing_max = std::chrono::minutes(1);
+// Torch may be on a shared file system.
+constexpr Duration import_max = std::chrono::minutes(10);
 
 std::optional<std::filesystem::path> listing_file() {
   std::error_code code;
@@ -37,6 +41,19 @@ std::optional<std::filesystem::path> listing_file() {
 bool has_gpu_driver() {
   return std::getenv("TESON_DEVICE_PLUGIN") != nullptr || file_exists("/dev/nvidiactl") ||
          file_exists("/dev/kfd");
+}
+
+// It runs as a file, since the package's parent may hold another torch than the script's.
+std::string gpu_check_script() {
+  return data::python_package_parent() / "teson/common/gpu_check.py";
+}
+
+Result<std::string> describe_gpus(const std::string& python) {
+  auto of_worker = ask_worker({"devices"});
+  if (python.empty() || count_gpus(of_worker.value_or("")) > 0) return of_worker;
+  auto of_python = output_of({python, gpu_check_script(), "list"}, "", now() + import_max);
+  // The worker knows more about why there is no GPU.
+  return of_worker && count_gpus(of_python.value_or("")) == 0 ? of_worker : of_python;
 }
 
 std::string list_gpus() {
@@ -76,7 +93,7 @@ std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers
   }
   if (sizes.empty()) return std::nullopt;
   const int gpus = std::min(workers, static_cast<int>(sizes.size()));
-  const int sharing = (workers + gpus - 1) / gpus;
+  const int sharing = ceil_div(workers, gpus);
   return *std::min_element(sizes.begin(), sizes.begin() + gpus) / sharing;
 }
 

@@ -1,4 +1,4 @@
-"""Adapts Lightning, torchtitan and torchft. hf_trainer.py does the same for transformers.
+"""Adapts Lightning, torchtitan, Megatron-LM and torchft. hf_trainer.py adapts transformers.
 
 An adapter makes its framework resume from its own checkpoints, and save on request. Lightning is
 never asked to save, since it repeats an epoch's data after a save within that epoch. A *stage* is
@@ -10,9 +10,11 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import shutil
 import signal
 import threading
-from typing import Any
+from pathlib import Path
+from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.common.file_events import muted
@@ -22,6 +24,7 @@ from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import Work, is_left_alone, is_other_work
 from teson.torchrun.saves import Saves
 from teson.torchrun.snapshots import titan as titan_snapshots
+from teson.torchrun.snapshots.compile_caches import CompileCaches
 
 
 def begin_stage(saves: Saves) -> list[str]:
@@ -167,6 +170,74 @@ def _ignore_titans_positions(saves: Saves, module: Any) -> None:
             patches.TITAN.wrap(f"{module.__name__}:{name}._ft_save")(save_position)
 
 
+def _adapt_megatron(saves: Saves, module: Any) -> None:
+    """Adds saves on request. Megatron-LM finds its newest checkpoint by itself.
+
+    It keeps every persistent checkpoint, and loads non-persistent ones only if their type is set.
+    So the timer asks only if that type is "global": local checkpoints are lost with their node.
+    It loads a global one as "torch_dist", whatever format it has written.
+    """
+    if not hasattr(module, "checkpoint_and_decide_exit"):  # This is older than Megatron Core 0.10.
+        return
+    link = saves.link
+    saved_iteration = None
+    options = module.get_args
+
+    def is_non_persistent() -> bool:
+        kind = options().non_persistent_ckpt_type, options().ckpt_format
+        return kind == ("global", "torch_dist")
+
+    @functools.cache  # It runs once: later, an asynchronous save may be in progress.
+    def remove_torn_checkpoints() -> None:
+        """Removes the folders above the tracker's iteration, which a kill during a save has left.
+
+        Megatron-LM's own cleanup keeps only the highest number, and would delete the complete one.
+        """
+        folder = options().non_persistent_global_ckpt_dir or f"{options().save}/non_persistent"
+        tracker = Path(folder, "latest_checkpointed_iteration.txt")
+        complete = int(tracker.read_text()) if tracker.exists() else 0
+        for each in Path(folder).glob("iter_*"):
+            if int(each.name.removeprefix("iter_")) > complete:
+                shutil.rmtree(each, ignore_errors=True)
+
+    @patches.MEGATRON.wrap(f"{module.__name__}:train")
+    def train(plain: Original, *args: Any, **keywords: Any) -> Any:
+        if options().save and not options().no_save_optim:
+            offer_saves(link, by_script=is_non_persistent())
+        try:
+            return plain(*args, **keywords)
+        finally:
+            withdraw_saves(link)
+
+    @patches.MEGATRON.wrap(f"{module.__name__}:save_checkpoint_and_time")
+    def save(plain: Original, iteration: int, *args: Any, **keywords: Any) -> Any:
+        nonlocal saved_iteration
+        if not keywords.get("non_persistent_ckpt"):
+            saved_iteration = iteration
+        elif is_non_persistent():
+            saved_iteration = iteration
+            if link.rank == 0:
+                link.guarded(remove_torn_checkpoints)
+        return plain(iteration, *args, **keywords)
+
+    @patches.MEGATRON.wrap(f"{module.__name__}:checkpoint_and_decide_exit")
+    def after_step(plain: Original, *args: Any, **keywords: Any) -> Any:
+        is_requested = link.should_save()
+        should_exit = plain(*args, **keywords)
+        if is_requested:
+            arguments = inspect.signature(plain).bind(*args, **keywords).arguments
+            # An asynchronous save counts only once it is finalized. Until then, a non-persistent
+            # save would delete the last complete one.
+            module.maybe_finalize_async_save(blocking=True)
+            if arguments["iteration"] != saved_iteration:
+                module.save_checkpoint_and_time(
+                    non_persistent_ckpt=is_non_persistent(), **arguments
+                )
+                module.maybe_finalize_async_save(blocking=True)
+            link.send(messages.Saved(step=saves.steps.count))
+        return should_exit
+
+
 def _adapt_torchft(saves: Saves, module: Any) -> None:
     job = saves.link.job
 
@@ -216,7 +287,9 @@ def _let_torchft_survive(saves: Saves, module: Any) -> None:
         return future
 
 
-ADAPTERS = {
+ADAPTERS: dict[str, Callable[[Saves, Any], object]] = {
+    "torch._functorch._aot_autograd.autograd_cache": CompileCaches,
+    "megatron.training.training": _adapt_megatron,
     "torchft.ddp": _let_torchft_survive,
     "torchft.manager": _adapt_torchft,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,

@@ -8,24 +8,16 @@ import subprocess
 
 import launching
 import pytest
-from interpreter import BUILD
 from launching import sha_of
 from on_mock_gpus import FOLDER, SHARDS, SOURCE, WAITING, environment
+from wheels import built_wheel
 
 pytestmark = pytest.mark.soak
 
 TRAINER = SOURCE / "tests/cuda/scripts/any_release.py"
 
 
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory):
-    if given := os.environ.get("TESON_TEST_WHEEL"):
-        return given
-    command = [SOURCE / "build/venv/bin/python", SOURCE / "tools/make_wheel.py", BUILD]
-    return subprocess.check_output([*command, tmp_path_factory.mktemp("wheel")], text=True).strip()
-
-
-def install_beside(case, folder, wheel):
+def install_beside(case, folder):
     """Returns the programs of a new environment with the wheel and the folder's packages."""
     python, new = folder / "venv/bin/python", case.folder / "venv"
     if not python.exists():
@@ -36,7 +28,7 @@ def install_beside(case, folder, wheel):
     )
     (ours / "other.pth").write_text(f"import site; site.addsitedir({str(theirs)!r})")
     pip = [new / "bin/python", "-m", "pip", "install", "--quiet", "--no-deps", "--no-index"]
-    subprocess.check_call([*pip, "--no-compile", wheel])
+    subprocess.check_call([*pip, "--no-compile", built_wheel()])
     return new / "bin"
 
 
@@ -48,9 +40,9 @@ def result_in(text):
     "release, device",
     [("2.16.0", "cuda"), ("2.13.0", "cuda"), ("2.11.0", "cuda"), ("2.7.1", "cpu")],
 )
-def test_a_sharded_trainer_survives_a_kill(case, wheel, release, device):
+def test_a_sharded_trainer_survives_a_kill(case, release, device):
     folder = FOLDER if release == "2.13.0" else SOURCE / f"build/torch-{release}"
-    programs = install_beside(case, folder, wheel)
+    programs = install_beside(case, folder)
     env = {"PYTHONPATH": ""}
     if device == "cuda":
         env |= environment(folder)

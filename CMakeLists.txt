@@ -71,3 +71,7 @@ endif()
 if(TESON_BUILD_TESTS)
   add_subdirectory(tests)
 endif()
+if(CMAKE_BUILD_TYPE STREQUAL "Emulated")
+  teson_only_link(teson teson-worker teson_graph teson_model teson_engine teson_torchft_proto teson_python_rank teson_python
+      teson_python_torch teson_python_actors)
+endif()

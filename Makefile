@@ -10,7 +10,7 @@ COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/py
 RUN_TESTS = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
 RUN_SOAK = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE build/venv/bin/python tools/soak.py $(BUILD) -j $(JOBS) \
 	$(if $(filter-out 0,$(ALL)),--all) $(if $(SEED),--seed=$(SEED)) $(if $(PART),--part=$(PART))
-.PHONY: help setup configure build programs demo docs train test test-slow lint wheel package check check-cuda format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
+.PHONY: help setup configure build programs demo docs train test test-slow lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -77,6 +77,12 @@ check-cuda: programs ## checks our NCCL declarations, GPU operators and fused ke
 	@tools/setup --mock-gpus
 	@$(RUN_SOAK) --only='^mock_'
 
+check-arm: ## cross-compiles for aarch64, and runs the unit tests without libtorch and 50 simulated jobs under qemu
+	@tools/check_arm setup
+	@JOBS=$(JOBS) tools/check_arm build
+	@tools/check_arm test
+	@tools/check_arm simulate
+
 format: ## formats all C++ in place
 	@tools/setup --check-tools
 	@git ls-files -co --exclude-standard '*.h' '*.cpp' | xargs build/venv/bin/clang-format -i
@@ -119,4 +125,4 @@ fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 eac
 	@tools/fuzz $(or $(SECONDS),60)
 
 clean: ## removes builds; keeps the virtual environments and the corpus
-	@mkdir -p build && find build -mindepth 1 -maxdepth 1 ! -name '*venv' ! -name peers ! -name corpus ! -name kubernetes -exec rm -rf {} +
+	@mkdir -p build && find build -mindepth 1 -maxdepth 1 ! -name '*venv' ! -name peers ! -name corpus ! -name kubernetes ! -name arm-sysroot -exec rm -rf {} +

@@ -8,7 +8,9 @@ dependencies:
   - pip
   - scikit-build-core>=1.1
   - cxx-compiler
-  - sysroot_linux-64=2.28  # the glibc of RHEL 8, so that the result runs on older nodes too
+  # The glibc of RHEL 8, so that the result runs on older nodes too. The compiler uses the one for its CPU.
+  - sysroot_linux-64=2.28
+  - sysroot_linux-aarch64=2.28
   - cmake>=3.25
   - ninja
   - pkg-config

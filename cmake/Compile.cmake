@@ -11,6 +11,8 @@ endif()
 # -O2 and no contraction: sums and optimizer steps must round the same way in every build.
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -g1 -ftree-vectorize -fvect-cost-model=dynamic")
 set(CMAKE_CXX_FLAGS_DEBUG "-O1 -g1")
+# For qemu, under which unoptimized code would take longer to run than it saves in compiling.
+set(CMAKE_CXX_FLAGS_EMULATED "-O1 -Wno-maybe-uninitialized")
 
 find_program(TESON_CCACHE ccache)
 if(TESON_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)

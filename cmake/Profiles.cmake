@@ -44,3 +44,11 @@ if(TESON_BUILD_TESTS)
         LIBRARIES teson::test_main teson::torch)
   endif()
 endif()
+
+# teson_only_link(TARGETS…): in a build for an emulator, these targets hardly run, and so are not optimized.
+function(teson_only_link)
+  foreach(target ${ARGN})
+    set_target_properties(${target} PROPERTIES DISABLE_PRECOMPILE_HEADERS ON)
+    target_compile_options(${target} PRIVATE -O0)
+  endforeach()
+endfunction()

@@ -12,6 +12,11 @@ jobs:
     with:
       arguments: test test-slow docs
       artifact: manual
+  arm:
+    uses: ./.github/workflows/make.yml
+    with:
+      arguments: test
+      runner: ubuntu-24.04-arm
   lint:
     uses: ./.github/workflows/make.yml
     with:

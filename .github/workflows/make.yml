@@ -5,12 +5,13 @@ on:
     inputs:
       arguments: { type: string, required: true, description: Targets and variables for make }
       torch: { type: string, default: "", description: The release of torch; by default the oldest supported }
+      runner: { type: string, default: ubuntu-24.04, description: The runner; ubuntu-24.04-arm for aarch64 }
       artifact: { type: string, default: "", description: The name under which wheels and the manual are kept }
 permissions:
   contents: read
 jobs:
   make:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ inputs.runner }}
     timeout-minutes: 360
     container:
       image: buildpack-deps:bookworm
@@ -31,8 +32,8 @@ jobs:
         if: github.ref_type != 'tag'
         with:
           path: /ccache
-          key: ccache-${{ inputs.torch }}-${{ github.sha }}
-          restore-keys: ccache-${{ inputs.torch }}-
+          key: ccache-${{ runner.arch }}-${{ inputs.torch }}-${{ github.sha }}
+          restore-keys: ccache-${{ runner.arch }}-${{ inputs.torch }}-
       - uses: mamba-org/setup-micromamba@v2 # for the tests' S3 server and Kubernetes
         with:
           init-shell: none

@@ -1,4 +1,4 @@
-# The tag vX.Y.Z becomes a GitHub release with the manual, and a wheel for each supported torch.
+# The tag vX.Y.Z becomes a GitHub release with the manual, and a wheel for each supported torch and CPU.
 name: Release
 on:
   push:
@@ -11,12 +11,14 @@ jobs:
   wheel:
     strategy:
       matrix:
-        torch: [2.13.0, 2.14.1]
+        torch: [2.13.0, 2.14.1, 2.15.0, 2.16.0]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     uses: ./.github/workflows/make.yml
     with:
       arguments: test wheel
       torch: ${{ matrix.torch }}
-      artifact: wheel-${{ matrix.torch }}
+      runner: ${{ matrix.runner }}
+      artifact: wheel-${{ matrix.torch }}-${{ matrix.runner }}
   publish:
     needs: [ci, wheel]
     runs-on: ubuntu-24.04

@@ -102,6 +102,7 @@ void expect_near(const at::Tensor& found, const at::Tensor& expected, const char
 
 // Lengths around the blocks of queries (48) and of keys (384), sizes around vectors.
 TEST(Attention, agrees_with_float64) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
   at::manual_seed(5);
   for (const Loops* loops : loops_here()) {
     for (const Sizes& sizes :
@@ -125,6 +126,7 @@ TEST(Attention, agrees_with_float64) {
 
 // Scores of several hundred, of which exp would overflow.
 TEST(Attention, large_scores_are_no_trouble) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
   at::manual_seed(6);
   for (const Loops* loops : loops_here()) {
     const Sizes sizes{500, 64, 1, 1};

@@ -19,6 +19,7 @@ MatrixStrides strides_of(const at::Tensor& matrix) {
 // Sizes around those of tiles, panels and blocks; each matrix as it lies, and across; new results,
 // and such that are added to.
 TEST(Products, agree_with_float64) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
   at::manual_seed(1);
   for (const Loops* loops : loops_here()) {
     std::vector<float> memory(static_cast<std::size_t>(loops->multiply_memory));

@@ -198,6 +198,7 @@ TEST(Region, sums_of_rows_and_columns_agree_with_float64) {
 
 // As in a softmax over a large vocabulary: each small term alone is lost beside the first.
 TEST(Region, a_long_row_keeps_its_small_terms) {
+  if (loops() == nullptr) GTEST_SKIP() << "no kernels of our own for this processor";
   constexpr std::int64_t columns = 1 << 17;
   const at::Tensor x = at::full({1, columns}, 5e-8F), sum = at::empty({1, 1});
   x[0][0] = 1;

@@ -72,14 +72,15 @@ class Guard(TorchFunctionMode):
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        apply = torch.autograd.Function.apply.__func__  # type: ignore[attr-defined]
+        # A class method, which is written in Python or in C, depending on torch's release.
+        apply = vars(torch.autograd.Function)["apply"]
         enter = torch.autograd.graph.saved_tensors_hooks.__enter__
 
         def on_apply(function: type, *args: Any, **kwargs: Any) -> Any:
             if function is torch.utils.checkpoint.CheckpointFunction:
                 self.recomputes = True
                 return args[0](*args[2:])
-            return apply(function, *args, **kwargs)
+            return apply.__get__(None, function)(*args, **kwargs)
 
         def on_enter(hooks: Any) -> None:
             if type(hooks).__module__ == torch.utils.checkpoint.__name__:

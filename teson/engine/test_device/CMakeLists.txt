@@ -7,6 +7,7 @@ target_include_directories(teson_test_device PUBLIC ${PROJECT_SOURCE_DIR})
 target_link_libraries(teson_test_device PRIVATE teson::torch fmt::fmt teson::compile ${CMAKE_DL_LIBS})
 # Beside a CUDA build of torch, its calls of its own stand-ins would otherwise reach the real CUDA and NCCL.
 target_link_options(teson_test_device PRIVATE LINKER:-Bsymbolic-functions)
+target_link_options(teson_test_device PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/versions.map)
 target_compile_definitions(teson_test_device PRIVATE TESON_CXX="${CMAKE_CXX_COMPILER}")
 teson_use_profile(teson_test_device control)
 target_compile_options(teson_test_device PRIVATE -g0)

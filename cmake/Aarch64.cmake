@@ -14,5 +14,4 @@ set(ENV{PKG_CONFIG_LIBDIR} ${sysroot}/usr/lib/aarch64-linux-gnu/pkgconfig:${sysr
 # A cross compiler does not look for ld.mold on the PATH.
 set(CMAKE_EXE_LINKER_FLAGS_INIT -B${sysroot}/../linker)
 set(CMAKE_SHARED_LINKER_FLAGS_INIT ${CMAKE_EXE_LINKER_FLAGS_INIT})
-# Nothing loads the libraries for Python, so the linker must find their missing symbols.
-set(CMAKE_MODULE_LINKER_FLAGS_INIT "${CMAKE_EXE_LINKER_FLAGS_INIT} -Wl,--no-undefined")
+set(CMAKE_MODULE_LINKER_FLAGS_INIT ${CMAKE_EXE_LINKER_FLAGS_INIT})

@@ -35,3 +35,9 @@ jobs:
         run: ls dist/teson-"${GITHUB_REF_NAME#v}"-*.whl
       - run: tar -czf dist/manual.tar.gz site
       - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes dist/*
+  image:
+    needs: publish
+    permissions:
+      contents: read
+      packages: write
+    uses: ./.github/workflows/image.yml

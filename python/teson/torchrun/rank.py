@@ -11,6 +11,7 @@ import os
 import sys
 import traceback
 from types import ModuleType, TracebackType
+from typing import Callable
 
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
@@ -43,8 +44,12 @@ def attach(site_folder: str) -> None:
         FileAccesses(link)
 
     saves = _saves = Saves(link, Steps(link))
-    adapters = {"torch": _adapt_torch, "transformers.trainer": hf_trainer.adapt}
-    adapters |= writers.ADAPTERS | frameworks.ADAPTERS
+    adapters: dict[str, Callable[..., object]] = {
+        "torch": _adapt_torch,
+        "transformers.trainer": hf_trainer.adapt,
+        **writers.ADAPTERS,
+        **frameworks.ADAPTERS,
+    }
     AfterImport(
         {name: functools.partial(link.guarded, adapt, saves) for name, adapt in adapters.items()}
     )

@@ -40,8 +40,9 @@ class TorchCalls:
     def new_stream(self, has_high_priority: bool) -> int:
         """-3 is the highest priority that torch has. Scripts use 0 and -1."""
         stream = self._backend.Stream(self._device, priority=-3 if has_high_priority else 0)
-        self._side_streams[stream.cuda_stream] = stream
-        return stream.cuda_stream
+        handle: int = stream.cuda_stream
+        self._side_streams[handle] = stream
+        return handle
 
     def allocate(self, size: int, is_pinned: bool, stream: int | None, owner: Any) -> int:
         device = "cpu" if is_pinned else self._device

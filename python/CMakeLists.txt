@@ -13,7 +13,7 @@ endforeach()
 if(TESON_SANITIZE OR TESON_FUZZ)
   return()
 endif()
-# rank.so serves CPUs beside any torch. rank_torch.so has the engines that need libtorch too.
+# rank.so serves scripts, and other models on CPUs, beside any torch. rank_torch.so has the engines that need libtorch too.
 file(GLOB sources CONFIGURE_DEPENDS engines/*.cpp)
 list(FILTER sources EXCLUDE REGEX "/make_engine\\.cpp$")
 add_library(teson_python_rank OBJECT rank.cpp debug.cpp digests.cpp script.cpp ${sources})

@@ -62,12 +62,12 @@ def torch_requirement() -> str:
     """Pins the torch that the worker is compiled against, since libtorch has no stable ABI."""
     torch = installed_torch() if links_installed_torch() else None
     if torch is None:
-        return "torch>=2.6"  # Only Python code uses this one, or CMake reports that it is missing.
+        return "torch>=2.3"  # Only Python code uses this one, or CMake reports that it is missing.
     if release(torch.version) < release(TORCH_OLDEST):
         sys.exit(
             f"Tesón builds against torch {TORCH_OLDEST} or newer, but found {torch.version} in "
             f"'{torch.folder}'. Upgrade it, or install with TESON_WITH_TORCH=OFF, which is enough "
-            "for `teson launch` on CPUs."
+            "for `teson torchrun` and `teson launch`."
         )
     return f"torch=={torch.version}"
 

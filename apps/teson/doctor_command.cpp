@@ -114,7 +114,7 @@ Result<std::string> check_worker(Checkup& checkup) {
   const auto libtorch = cluster::torch_library_path();
   if (!is_built || (!libtorch && libtorch.error().kind == ErrorKind::invalid)) {
     checkup.show("commands",
-                 fmt::format("torchrun, launch and run work here\n"
+                 fmt::format("torchrun and run work here, and launch with torch 2.7 or newer\n"
                              "train does not: {}",
                              libtorch ? "this build has no libtorch" : libtorch.error().message));
     return cluster::has_gpu_driver() ? cluster::describe_gpus(data::choose_python(""))

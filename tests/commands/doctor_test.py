@@ -29,7 +29,7 @@ def test_few_files_and_a_read_only_folder_are_problems_and_another_torch_is_none
     text = doctor(case, "/proc", "prlimit", "--nofile=32", program=shutil.copy(TESON, programs))
     assert re.findall(r"(?m)^(\w+) +PROBLEM", text)[:2] == ["limits", "storage"], text
     for line in (
-        "commands +torchrun, launch and run",
+        "commands +torchrun and run work here, and launch with",
         "train does not: .*found 2.14.1",
         "PROBLEM.*ulimit",
     ):

@@ -17,7 +17,9 @@ def test_an_old_nccl_and_unusable_kernels_are_named_and_keep_the_bits(case):
 
     def train(name, **controls):
         sets, env = ["train.device=cuda", *WAITING], on_device.environment(**controls)
-        return launch(case, name, [script], replicas=2, sets=sets, env=env)
+        return launch(
+            case, name, [script, case.folder / f"{name}.out"], replicas=2, sets=sets, env=env
+        )
 
     def logs(run):
         return "".join(path.read_text() for path in run.folder.glob("logs/*"))

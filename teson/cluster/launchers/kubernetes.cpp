@@ -12,7 +12,6 @@
 #include <fmt/chrono.h>
 #include <fmt/format.h>
 
-#include "teson/base/contains.h"
 #include "teson/base/fd.h"
 #include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
@@ -55,7 +54,8 @@ Result<std::string> state_of(const std::string& run) {
 }
 
 bool has_ended(std::string_view state) {
-  return state.empty() || contains(state, "Complete") || contains(state, "Failed");
+  return state.empty() || state.find("Complete") != state.npos ||
+         state.find("Failed") != state.npos;
 }
 
 /// The first pod in its newest life: "NAME PHASE", and what it waits for. Empty: there is none yet.
@@ -247,9 +247,9 @@ Result<void> follow_kubernetes_job(const std::string& job, const std::stop_token
       continue;
     }
     const std::string name = pod->substr(0, pod->find(' '));
-    const bool is_new = !name.empty() && name != shown && !contains(*pod, " Pending");
+    const bool is_new = !name.empty() && name != shown && pod->find(" Pending") == pod->npos;
     if (is_new && !shown.empty()) tell_if_out_of_memory(shown);
-    if (is_new || contains(*pod, " Running")) {
+    if (is_new || pod->find(" Running") != pod->npos) {
       if (show_log(name, is_new ? "--tail=20" : "--since=1s", stop)) {
         shown = name;
         continue;
@@ -260,7 +260,7 @@ Result<void> follow_kubernetes_job(const std::string& job, const std::stop_token
     }
     if (!has_ended(*state)) {
       tell(pod->empty() ? fmt::format("Job {}, no pod yet", *state) : "pod " + *pod);
-    } else if (contains(*state, "Complete")) {
+    } else if (state->find("Complete") != state->npos) {
       return {};
     } else {
       return fail(ErrorKind::failed,

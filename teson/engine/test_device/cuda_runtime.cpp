@@ -63,7 +63,7 @@ int cudaGetLastError() {
 }
 
 int cudaGetDeviceCount(int* count) {
-  *count = device_count();
+  *count = static_cast<unsigned char>(device_count());
   return 0;
 }
 

@@ -15,7 +15,7 @@ namespace {
 
 // Functions of a C table have no state of their own. A process has one GPU, and one thread at a
 // time calls its train::Arrays.
-c10::Device own_gpu(c10::kCPU);
+c10::Device own_gpu(c10::kCPU);  // NOLINT(bugprone-throwing-static-initialization): not for a CPU
 std::map<cuda::Stream, c10::Stream> side_streams;
 
 // Any stream but those of new_stream is libtorch's current one already.

@@ -85,7 +85,7 @@ Result<RegionKernels> RegionKernels::load(const Graph& graph, c10::Device device
   const RegionSources sources(graph);
   return try_kernels([&]() -> Result<RegionKernels> {
     TESON_TRY(cuda::Runtime gpu, cuda::Runtime::load());
-    gpu.device = device.index();
+    gpu.device = device.index();  // NOLINT(bugprone-signed-char-misuse): it is a number
     TESON_TRY(auto module, cuda::KernelModule::load(gpu, sources.text));
     RegionKernels kernels(device, std::move(module));
     std::set<std::string> checked;

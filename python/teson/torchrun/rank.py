@@ -11,7 +11,7 @@ import os
 import sys
 import traceback
 from types import ModuleType, TracebackType
-from typing import Callable
+from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
@@ -44,7 +44,7 @@ def attach(site_folder: str) -> None:
         FileAccesses(link)
 
     saves = _saves = Saves(link, Steps(link))
-    adapters: dict[str, Callable[..., object]] = {
+    adapters: dict[str, Callable[..., Any]] = {
         "torch": _adapt_torch,
         "transformers.trainer": hf_trainer.adapt,
         **writers.ADAPTERS,

@@ -1,4 +1,4 @@
-"""Scripts that keep their own training loop: `teson launch` and `teson.join`.
+"""Runs scripts that keep their own training loop: `teson launch` and `teson.join`.
 
 See docs/guides/launch.md.
 """
@@ -7,7 +7,8 @@ from os import PathLike
 from typing import Any, Union
 
 FilePath = Union[str, PathLike[str]]
-StateDict = dict[str, Any]  # what a checkpoint holds of one object; its keys are a stored format
+# A StateDict is what a checkpoint holds of one object. The keys are part of the stored format.
+StateDict = dict[str, Any]
 NamedObjects = dict[str, Any]  # live objects of the script, under names that all workers share
 
 NEVER_JOINED = (
@@ -25,4 +26,4 @@ class Unsupported(Refusal):
 
 
 class ProcessRole:
-    """A rank or a flag of this process. Its copies are plain, and a restore leaves it in place."""
+    """Marks a rank or main-process flag. Copies are plain values, and a restore skips the value."""

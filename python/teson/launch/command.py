@@ -62,7 +62,7 @@ def _run_file(path: str) -> None:
 def run_launched_scripts_here(package: str) -> None:
     """Makes training scripts run in this process when the command tries to launch them.
 
-    A framework's command starts its training through torchrun, `accelerate launch` or a second
+    A framework's command may start its training through torchrun, `accelerate launch` or a second
     Python, none of which would be a worker. `package` is the command's top-level package."""
 
     def start(original: Original, args: Sequence[str], *others: object, **keywords: Any) -> object:

@@ -1,7 +1,9 @@
-"""Every private name of another library on which `teson launch` relies, and every patch.
+"""Declares every private name of another library that `teson launch` uses, and every patch.
 
 An override whose original has been renamed would silently stop running, so each group of names is
-checked when it is first needed. tests/tooling/python_layers_test.py finds any that are missing.
+checked when the group is first needed. common/dependency.py explains the notation, and
+tests/tooling/python_layers_test.py finds undeclared names. The end of this file lists the
+libraries, classes and settings for which Tesón makes exceptions.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ Original = dependency.Original
 
 
 class Dependency(dependency.Dependency):
-    """A missing name refuses the script."""
+    """A dependency that stops the script with Unsupported if a declared name is missing."""
 
     def missing(self, text: str) -> Exception:
         return Unsupported(f"`teson launch` cannot work with {text}")
@@ -101,7 +103,7 @@ TRITON = Dependency(
         "triton.runtime.jit:KernelInterface": "__getitem__=",
     },
 )
-# Older releases lack these, and `teson launch` then does without.
+# Older releases of torch lack the next two groups of names, which are therefore optional.
 TORCH_SINCE_2_8 = Dependency(
     "torch",
     "2.8 to 2.16",
@@ -192,7 +194,7 @@ ACCELERATOR = ACCELERATE._replace(
         "init_trackers= end_training= save_state= save= save_model="
     }
 )
-# teson.moe patches these itself, since `teson train` uses it too.
+# teson.moe applies these patches, since `teson train` needs the patches too.
 EXPERTS = PRETRAINED._replace(
     names={
         "transformers.integrations.moe": "_grouped_linear= _default_apply_gate",
@@ -254,7 +256,8 @@ TRL = Dependency(
         "trl.experimental.sdpo.sdpo_trainer:SDPOTrainer": "self._step self._buffered_inputs",
     },
 )
-# It needs no check: under another name, this method's changes are ordinary side effects.
+# This name is not checked. If axolotl renames the method, Tesón handles the method's changes like
+# any other side effect of a microbatch.
 AXOLOTL = Dependency(
     "axolotl", "0.21", {"axolotl.core.trainers.base:AxolotlTrainer": "_accumulate_token_counts"}
 )
@@ -270,9 +273,10 @@ VLLM = Dependency(
     },
 )
 
-# The census of state (state/census.py) makes these exceptions. Each entry is a module with all
-# below it, or a class, and stands for subclasses too.
-# Such objects serve one process, or are restored in a way of their own. They are not state.
+# The census (state/census.py), which scans a script's objects for changes, makes the following
+# exceptions. An entry names a class, or a module with all its submodules, and covers subclasses.
+# Objects of NOT_WATCHED are not training state. Such an object either belongs to one process, as a
+# lock does, or is restored by other code, as a TrainerState is.
 NOT_WATCHED = frozenset(
     """_io _thread asyncio concurrent logging multiprocessing queue socket subprocess tempfile
     threading weakref _weakrefset unittest typing.TypeVar typing._Final dataclasses.Field _csv csv
@@ -286,26 +290,31 @@ NOT_WATCHED = frozenset(
     transformers.trainer_callback.CallbackHandler transformers.trainer_callback.TrainerControl
     transformers.trainer_callback.TrainerState transformers.trainer_utils.TrainerMemoryTracker
     kernels""".split()
-    # These hold credentials, which must not reach a checkpoint.
+    # The following clients and classes hold credentials, which must not reach a checkpoint.
     + """os._Environ http urllib ssl httpcore grpc aiobotocore boto3 botocore azure msal google.auth
     google.cloud google.oauth2 authlib oauthlib hvac kubernetes anthropic openai clearml comet_ml
     neptune huggingface_hub.inference""".split()
 )
-# Of these dataclasses among them, the attributes that a script adds to the fields are watched.
+# These dataclasses are in NOT_WATCHED, but the census watches attributes that a script adds.
 EXTENSIBLE = frozenset(f"transformers.trainer_callback.Trainer{x}" for x in ("Control", "State"))
-# Their attributes mirror native data, so only their replacement is noticed.
+# The attributes of these objects mirror native data. The census therefore notices only the
+# replacement of a whole object.
 NOT_ENTERED = frozenset("datasets enum evaluate numpy.memmap pathlib pyarrow PIL".split())
-# The same, but a change of their length is noticed too, as when a table gets a row for each step.
+# The census does not look inside these objects either, but notices a change of length, as when a
+# script adds a row to a pandas table in each step.
 SEEN_BY_LENGTH = frozenset("pandas array.array builtins.bytearray".split())
-# They install hooks and wrappers whenever they need them, and so also in a restarted worker.
+# These libraries install their hooks and wrappers on demand, and so also in a restarted worker.
 SETS_ITSELF_UP = frozenset("peft transformers trl torch.utils.checkpoint".split())
-# Their modules with an empty `state_dict` derive their buffers from the longest input so far, as
-# dynamic RoPE does. Each rank has its own under DDP, and each microbatch does on several workers.
+# In these packages, a module with an empty `state_dict` derives its buffers from the longest input
+# so far, as dynamic RoPE does. Under DDP each rank has its own buffers. With several workers, each
+# microbatch has its own buffers.
 POSITION_TABLES = frozenset("transformers.models transformers_modules".split())
-# TRL's trainers only add to these attributes and log them, so they need no trial (side_effects.py).
+# TRL's trainers only add to these attributes and log the totals, so the attributes need no ordering
+# check (a *trial* in step/side_effects.py).
 TRL_SUMS = "_metrics _stored_metrics _logs _total_train_tokens _current_train_step_time".split()
 
-# These arguments of a Trainer say how long it trains, how often it reports, or what its host has.
+# A resume may change these arguments of a Trainer without --accept-changes. The arguments set the
+# length of the training, the frequency of reports, or the use of the host's resources.
 FREE_SETTINGS = """max_steps num_train_epochs num_epochs logging_steps eval_steps save_steps
 save_total_limit output_dir run_name disable_tqdm use_cpu tf32 local_rank dataset_num_proc
 dataloader_num_workers dataloader_pin_memory dataloader_prefetch_factor""".split()

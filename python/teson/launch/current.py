@@ -1,4 +1,4 @@
-"""The job of this process."""
+"""Holds this process's single StepRunner and Job, which are created on first use."""
 
 from __future__ import annotations
 

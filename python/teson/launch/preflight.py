@@ -11,7 +11,7 @@ from importlib import metadata
 
 from . import Refusal
 
-# The modules behind `torchrun` and `accelerate launch`.
+# These modules implement `torchrun` and `accelerate launch`.
 _LAUNCHERS = """torch.distributed.run torch.distributed.launch accelerate.commands.launch
 accelerate.commands.accelerate_cli""".split()
 
@@ -70,7 +70,7 @@ def _check(command: list[str]) -> None:
 
 
 def main() -> None:
-    """Prints why the command in the arguments cannot run, if so."""
+    """Prints the reason if the command in the arguments cannot run."""
     try:
         _check(sys.argv[1:])
     except Refusal as refusal:

@@ -1,7 +1,7 @@
-"""A *standby* is a process that has done the script's imports before a worker needs replacing.
+"""Runs a *standby*: a process that does the script's imports before a worker needs replacing.
 
-It is no fork, so it shares no threads and no random state. Its side of the protocol is described at
-ProcMesh::keep_standbys.
+A standby is not a fork, and so shares no threads and no random state with a worker. The standby's
+side of the protocol is described at ProcMesh::keep_standbys.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from teson.common.cgroups import sum_in
 from .preflight import entry_point
 from .runtime.call_site import is_user_file
 
-_LINK = 3  # ChildProcess::child_socket_fd
+_LINK = 3  # This descriptor matches ChildProcess::child_socket_fd in C++.
 _ORDER_BYTES_MAX = 1 << 20
 _FREE_BYTES_MIN = 4 << 30
 _SETTERS = ("os.environ.setdefault", "os.environ.update", "sys.path")
@@ -48,8 +48,9 @@ def import_ahead(command: list[str], memory: int) -> None:
 
 
 def leading_imports(source: bytes) -> Iterator[str]:
-    """Yields a script's first statements, while they import libraries or set variables for them.
-    Anything else might have effects, or change what a later import does."""
+    """Yields a script's first statements, as long as they import libraries or set `os.environ`.
+
+    Any other statement might have side effects, or change what a later import does."""
     module = ast.parse(source)
     first = 0 if ast.get_docstring(module) is None else 1
     for node in module.body[first:]:
@@ -65,16 +66,18 @@ def leading_imports(source: bytes) -> Iterator[str]:
 
 
 def import_lazy_attributes(source: bytes, names: dict[str, object]) -> None:
-    """Imports what the script names and its libraries load on first use, as `transformers.Trainer`.
-    `names` are the variables of its leading imports.
+    """Imports the lazy attributes that the script names, such as `transformers.Trainer`.
 
-    A cold worker does so later, perhaps after it has set a seed. So a child tries first, and
-    nothing is imported here if that has drawn random numbers or started CUDA."""
+    `names` are the variables of the script's leading imports.
+
+    A worker without a standby imports these attributes later, perhaps after setting a seed. So a
+    child process tries first, and nothing is imported here if the child has drawn random numbers or
+    started CUDA."""
     attributes = _lazy_attributes(source, names)
 
     def resolve() -> None:
         for module, name in attributes:
-            with suppress(Exception):  # The script may never come to this one.
+            with suppress(Exception):  # The script may never use this attribute.
                 getattr(module, name)
 
     if not attributes:
@@ -96,7 +99,7 @@ def import_lazy_attributes(source: bytes, names: dict[str, object]) -> None:
 def _lazy_attributes(source: bytes, names: dict[str, object]) -> list[tuple[ModuleType, str]]:
     """Returns the attributes of modules that the script names, and that are not loaded yet.
 
-    Returns none if the script may patch a library or its environment before it uses them."""
+    The list is empty if the script may patch a library or the environment before using them."""
     script = ast.parse(source)
     leading = set(leading_imports(source))
     script.body = [node for node in script.body if ast.unparse(node) not in leading]
@@ -119,7 +122,7 @@ def _lazy_attributes(source: bytes, names: dict[str, object]) -> list[tuple[Modu
 
 
 def wait_for_rank() -> None:
-    """Returns with the log, variables and socket of a worker that has just been started."""
+    """Waits to replace a worker, and then adopts the new worker's log, variables and socket."""
     with socket.socket(fileno=_LINK) as link:
         link.setblocking(True)
         link.send(b"\1")
@@ -152,7 +155,7 @@ def _expect_room(memory: int) -> None:
     of_host = pathlib.Path("/proc/meminfo")
     free = sum_in(of_host, "MemAvailable:") << 10
     used = (sum_in(of_host, "MemTotal:") << 10) - free
-    with suppress(OSError):  # In a container, this leaves out its neighbours.
+    with suppress(OSError):  # In a container, the cgroup leaves out other containers' memory.
         used = sum_in(pathlib.Path("/sys/fs/cgroup/memory.stat"), "anon|shmem")
     if min(free, memory - used) < max(memory // 4, _FREE_BYTES_MIN):
         sys.exit("teson: no standby, since the host has too little free memory")

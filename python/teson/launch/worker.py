@@ -26,7 +26,7 @@ from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
 from .runtime.results import Results
 from .runtime.settings import watch_job_files
 
-# With any of these, accelerate would start a process group of its own.
+# With any of these variables, Accelerate would start a process group of its own.
 _LAUNCHER_VARIABLES = (
     *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK", "LOCAL_RANK", "PMI_SIZE", "PMI_RANK"),
     *("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
@@ -37,12 +37,12 @@ def _finish() -> None:
     """Ends the job after the script's threads and exit handlers, which may still write results."""
     threading._shutdown()  # type: ignore[attr-defined]
     process.run_exit_handlers()
-    gc.collect()  # It closes the files that the script has left open.
+    gc.collect()  # The collection closes the files that the script has left open.
     _end_job()
 
 
 def _end_job() -> None:
-    """Reports the script's end. Raises Refusal if it has never joined the job."""
+    """Reports the script's end. Raises Refusal if the script has never joined the job."""
     process.worker().output.end_lines()
     current: Any = sys.modules.get(f"{__package__}.current")
     if not current or not current.has_joined():
@@ -61,7 +61,7 @@ def _follow_exit(worker: process.Process) -> None:
 
 
 def _adapt(worker: process.Process) -> None:
-    """Installs all patches. Those of a library take effect when it is imported."""
+    """Installs all patches. A library's patches take effect when the library is imported."""
     settings = worker.settings
     compat.PYTHON.check()
     if settings["train.device"] == "cuda":
@@ -82,7 +82,7 @@ def _command(worker: process.Process) -> list[str]:
 def _stand_by(worker: process.Process) -> None:
     """Does the script's imports, and waits until this process is to replace a worker.
 
-    An error ends this process, and a replacement then starts cold."""
+    An error ends this process, and a replacement then does its own imports."""
     with no_gpu_yet(worker):
         _adapt(worker)
         standby.import_ahead(_command(worker), worker.library.teson_script_host_memory())
@@ -117,13 +117,13 @@ def main() -> None:
             file_events.listen(undo_log.note)
             file_events.listen(worker.appends.note)
         command = worker.settings["script.command"] = _command(worker)
-        if process.CHECKED_EPOCH_STEPS:  # for reference.py
+        if process.CHECKED_EPOCH_STEPS:  # integrations/reference.py reads this file.
             Path(worker.settings["run_dir"], "settings.json").write_text(
                 json.dumps(worker.settings)
             )
         watch_job_files(command)
         run(command)
-        if os.getpid() == worker.pid:  # and not a child that the script has forked
+        if os.getpid() == worker.pid:  # A child that the script has forked must not end the job.
             _finish()
     except BaseException as error:
         if os.getpid() != worker.pid:

@@ -1,1 +1,1 @@
-"""The state of a script: how it is found, compared, serialized and restored."""
+"""Finds, compares, serializes and restores the state of a script."""

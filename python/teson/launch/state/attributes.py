@@ -1,4 +1,4 @@
-"""The state that trainers and callbacks hold in their attributes, for want of a `state_dict`."""
+"""Saves and restores the attributes of trainers and callbacks, which have no `state_dict`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .variables import is_user_object
 
 NOT_STATE = ("train_dataset", "eval_dataset", "data_collator", "_teson")
 _DEPTH_MAX = 3
-# The job keeps these under names of their own, or they are made from the script's arguments.
+# Objects of these types are kept under their own names, or rebuilt from the script's arguments.
 _KEPT_OTHERWISE = (
     torch.nn.Module,
     torch.optim.Optimizer,
@@ -25,14 +25,16 @@ _KEPT_OTHERWISE = (
     torch.utils.data.DataLoader,
 )
 
-Attributes = dict[str, tuple[str, Any]]  # "data", "state", "helper" or "object", with a value
+# Each attribute's name maps to a kind ("data", "state", "helper" or "object") and a saved value.
+Attributes = dict[str, tuple[str, Any]]
 
 
 def _is_helper(value: object) -> bool:
-    """Whether it is an object of the script's own, whose attributes are saved in turn."""
+    """Whether `value` is one of the script's own objects, whose attributes are saved too."""
     if not is_user_object(value):
         return False
-    if hasattr(value, "callback_handler") or hasattr(value, "to_dict"):  # a trainer, or settings
+    # The value is a trainer or a configuration.
+    if hasattr(value, "callback_handler") or hasattr(value, "to_dict"):
         return False
     return hasattr(value, "__dict__") and type(value) is not Namespace
 
@@ -46,7 +48,7 @@ def attributes_of(
 ) -> Attributes:
     """Returns the attributes that can be saved, and leaves out the rest. Data is not copied.
 
-    It also leaves out each value that `is_rebuilt` by a restarted worker."""
+    Values for which `is_rebuilt` is true are left out too, since a restarted worker builds them."""
     found: Attributes = {}
     for name, value in _entries(owner).items():
         if name in NOT_STATE or is_rebuilt(value):
@@ -66,7 +68,7 @@ def attributes_of(
 def load_attributes(owner: object, attributes: Attributes) -> None:
     """Restores a result of `attributes_of`. Raises Refusal if an object to load into is missing."""
     # A flag may say that the training has made an object, such as an averaged model, which this
-    # worker lacks. The census names both.
+    # worker lacks. Such a flag is not loaded, and the census warns of the flag and the object.
     objects = (name for name, (kind, _) in attributes.items() if kind == "object")
     lacks_object = any(_entries(owner).get(name) is None for name in objects)
     for name, (kind, saved) in attributes.items():

@@ -13,23 +13,24 @@ from .stamps import is_own_object, stamp_of
 from .values import is_data
 from .variables import ATOMS
 
-_DEPTH_MAX = 4  # of the containers in which stages may leave their results
+_DEPTH_MAX = 4  # A script may store a stage's results this many containers deep.
 _COLLECTIONS = (list, dict, collections.defaultdict, collections.OrderedDict, collections.Counter)
 
 
 class BetweenLoops:
-    """Compares the script's variables with those that its first loop began with."""
+    """Compares the script's variables with their values at the start of the first loop."""
 
     def __init__(self, census: Census, registry: StateRegistry) -> None:
         self._census = census
         self._registry = registry
-        self._first_stamps: dict[tuple[Path, Hashable], int] = {}  # of the variables
-        self._first_entries: dict[tuple[Path, int], Entries] = {}  # of `_collections`, with ids
+        self._first_stamps: dict[tuple[Path, Hashable], int] = {}  # the variables' stamps
+        # `_first_entries` has the entries of the `_collections`, with ids in place of objects.
+        self._first_entries: dict[tuple[Path, int], Entries] = {}
 
     def mark_changes(self) -> None:
         """Marks the differences in a census that has just been taken, as a loop begins.
 
-        What lists and dicts have gained is saved. Any other variable is checked by its stamp."""
+        New entries of lists and dicts are saved. Any other variable is checked by its stamp."""
         is_first_loop = not self._first_stamps
         collected = {}
         for path, holder in self._collections():
@@ -53,9 +54,9 @@ class BetweenLoops:
                     holder.changes[key] = Change.REBUILT
 
     def _collections(self) -> Iterator[tuple[Path, Holder]]:
-        """Yields the lists and dicts in the script's variables and in its own objects.
+        """Yields the lists and dicts in the script's variables and in the script's own objects.
 
-        Each comes with every path that leads to it from a variable, since aliases come and go."""
+        A container is yielded once for each path from a variable, since aliases come and go."""
         variables = self._census.variables()
         pending: list[tuple[Path, Any]] = [((key,), value) for _, key, value in variables]
         for path, value in pending:
@@ -71,8 +72,10 @@ class BetweenLoops:
 
 
 def _mark_results(holder: Holder, keys: Collection[Hashable]) -> None:
-    """Marks what a list or dict has gained between loops: the results of stages, perhaps, which a
-    restart skips. What cannot be saved is checked."""
+    """Marks the entries that a list or dict has gained between loops, so that they are saved.
+
+    The entries may be the results of training stages that a restart skips. If an entry cannot be
+    saved, the container is only checked by its stamp."""
     values = map(holder.members().get, keys)
     if keys and all(is_data(each) or is_own_object(each) for each in values):
         changed = [WHOLE, *keys] if type(holder) is Elements else keys

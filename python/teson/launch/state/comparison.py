@@ -1,6 +1,7 @@
-"""The digests of kept state that workers compare in every step.
+"""Computes the digests of kept state that workers compare in every step.
 
-They are never stored, and so are free to be quick. A witness has StateRegistry.fingerprint.
+These digests are never stored, so their definition may change for the sake of speed. A witness
+(step/witness.py) stores StateRegistry.fingerprint instead.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from .model_index import ModelIndex
 from .registry import UncomparedState, saves_no_attributes, state_of
 from .values import SAMPLED_ABOVE, Digests, checksums, digest, hash_text, sampled
 
-_DIGEST_PARTS = 8  # ShardedState::digest_parts
+_DIGEST_PARTS = 8  # This number matches ShardedState::digest_parts in C++.
 
 
 def _are_all(values: Iterable[object], base: type) -> bool:
@@ -25,9 +26,9 @@ def _are_all(values: Iterable[object], base: type) -> bool:
 
 
 class _Outline:
-    """Divides one object's state into its tensors and all the rest.
+    """Divides one object's state into its tensors and all other values.
 
-    Most state is tensors in dicts, which this walks without a call for each tensor."""
+    Most state is tensors in dicts, which the walk collects without a function call per tensor."""
 
     def __init__(self, addresses: dict[int, str], step: int) -> None:
         self._addresses = addresses
@@ -47,7 +48,7 @@ class _Outline:
                 self._others += len(self.tensors), sampled(value, self._step, self._addresses)
 
     def add_entries(self, keys: Iterable[object], values: Collection[Any]) -> None:
-        """Adds all of them, however many they are."""
+        """Adds all the given entries. Unlike `walk`, this method does not sample a long dict."""
         self._keys += keys
         if _are_all(values, torch.Tensor):
             self.tensors += values
@@ -55,7 +56,7 @@ class _Outline:
             self.walk(values)
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Reads in place what its `state_dict` would copy."""
+        """Adds the optimizer's state, without the copying that `state_dict` would do."""
         for group in optimizer.param_groups:
             self._keys += map(self._addresses.get, map(id, group["params"]))
             self.walk([{key: value for key, value in group.items() if key != "params"}])
@@ -66,13 +67,13 @@ class _Outline:
         self.add_entries(itertools.chain.from_iterable(states), list(values))
 
     def finish(self) -> int:
-        """Returns the digest of the rest, whose own tensors join the others."""
+        """Returns the digest of the other values, and adds tensors within them to `tensors`."""
         names = list(map(self._addresses.get, self._keys, self._keys))
         return digest((hash_text(repr(names)), len(self.tensors), self._others), self.tensors)
 
 
 def _is_ordinary_optimizer(kept: Any) -> bool:
-    """Whether its `state_dict` is just its groups, and a dict for each parameter."""
+    """Whether the optimizer's `state_dict` has only the groups, and a dict for each parameter."""
     if not saves_no_attributes(kept) or "state_dict" in vars(kept):
         return False
     if any(vars(kept).get(f"_optimizer_state_dict_{when}_hooks") for when in ("pre", "post")):
@@ -81,7 +82,7 @@ def _is_ordinary_optimizer(kept: Any) -> bool:
 
 
 class ComparedState:
-    """The kept objects at one step. `outlines` has a digest of each, without its tensors."""
+    """The kept objects at one step. `outlines` has each object's digest, without tensors."""
 
     def __init__(self, objects: NamedObjects, index: ModelIndex, step: int) -> None:
         self._step = step

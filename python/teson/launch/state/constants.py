@@ -1,4 +1,4 @@
-"""Finds edited numbers in the kept objects, which loading a checkpoint would overwrite."""
+"""Finds hyperparameters that the user has edited, which loading a checkpoint would overwrite."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from .values import digest
 
 
 class Constants:
-    """A *constant* is a number that the run has never changed, such as a weight decay."""
+    """Tracks *constants*: kept objects' numbers that the run never changes, like weight decay."""
 
     def __init__(self, census: Census) -> None:
         self._census = census
-        self._first: dict[str, float] = {}  # by name
+        self._first: dict[str, float] = {}  # the script's own values, by name
 
     def _numbers(self) -> dict[str, Place]:
         """Returns the kept objects' ints and floats by name, except in dormant holders."""
@@ -27,7 +27,7 @@ class Constants:
         return found
 
     def note(self) -> None:
-        """Remembers the values that the script has given, as it enters a loop."""
+        """Records the values that the script has set. This method is called as a loop begins."""
         for name, (holder, key) in self._numbers().items():
             self._first.setdefault(name, holder.get(key))
 
@@ -47,7 +47,7 @@ class Constants:
         """After a load, returns a phrase for each constant to which the script gives a new value.
 
         `constants` comes from `save`. If `applies` is true, the new values replace the loaded
-        ones."""
+        values."""
         edits = []
         for name, (holder, key) in self._numbers().items():
             saved = holder.get(key)
@@ -59,6 +59,6 @@ class Constants:
                 self._first[name] = saved
                 continue
             holder.assign(key, given)
-            if key == "initial_lr" and saved:  # A scheduler has derived the present rate from it.
+            if key == "initial_lr" and saved:  # A scheduler has derived `lr` from `initial_lr`.
                 holder.assign("lr", holder.get("lr") * given / saved)
         return edits

@@ -1,8 +1,9 @@
-"""Saves the state that a script has not declared, or else names it.
+"""Saves and restores the state that a script has not passed to `job.keep`.
 
-This *found state* is whatever the census has seen change, and no kept object holds. Data is saved.
-What a restarted worker rebuilds on its way gets only a *stamp*, a quick digest to check it by. All
-else is reported as lost, unless a new worker makes its own.
+*Found state* is every value that the census (census.py) has seen change, and that no kept object
+holds. Plain data is saved. A value that a restarted worker recomputes gets only a *stamp*, a quick
+digest against which the recomputed value is checked. Any other value is reported as lost, unless a
+restarted worker creates its own, as with a logger.
 """
 
 from __future__ import annotations
@@ -48,32 +49,36 @@ _SAVED_BYTES_MAX = 256 << 20
 _SUMMED_ENTRIES_MAX = 65_536
 _CONTAINERS = (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
-Entry = tuple[str, Path, Hashable, Packed]  # a name, a holder, its key, and the value or stamp
+# An entry has a name for messages, a holder's path, a key in the holder, and the value or stamp.
+Entry = tuple[str, Path, Hashable, Packed]
 
 
 @dataclasses.dataclass
 class Found:
-    """What a checkpoint holds of the census."""
+    """The found state in one checkpoint."""
 
     values: list[Entry]
-    stamps: list[Entry]  # of what a restarted worker makes itself
-    lost: list[str]  # the names of what has changed, but cannot be saved
-    process: int  # the pid of the worker that has saved it
-    hooks: dict[Path, list[str]] = dataclasses.field(default_factory=dict)  # of changed tables
-    has_tokens: bool = False  # Some are lost since a server has sent them.
+    stamps: list[Entry]  # the stamps of values that a restarted worker recomputes
+    lost: list[str]  # the names of the changed values that cannot be saved
+    process: int  # the pid of the worker that saved the state
+    hooks: dict[Path, list[str]] = dataclasses.field(default_factory=dict)  # names, by hook table
+    has_tokens: bool = False  # whether a value is lost because it may hold a server's token
 
 
 class FoundState:
-    """Follows the census through the script's loops."""
+    """Tracks found state through the script's loops, and saves and loads that state."""
 
     def __init__(self, census: Census, registry: StateRegistry) -> None:
         self._census = census
         self._registry = registry
-        # The census is closed between outermost loops. These carry its findings to the next.
+        # The census is closed between outermost loops. The next two fields carry the changes from
+        # one loop to the next.
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
         self._between_loops = BetweenLoops(census, registry)
-        self._rebuilt: dict[str, list[Place]] = {}  # before the latest entry of each inner loop
-        self._checksums: dict[Holder, Checksum | None] = {}  # of long containers, at the start
+        # `_rebuilt` has, for each inner loop, the places assigned before the loop's latest start.
+        self._rebuilt: dict[str, list[Place]] = {}
+        # `_checksums` has the checksums of long containers at the start of the outermost loop.
+        self._checksums: dict[Holder, Checksum | None] = {}
 
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
@@ -87,9 +92,10 @@ class FoundState:
     def enter_inner_loop(self, loop: str) -> None:
         """Marks the variables that were assigned since the top of the enclosing loop as rebuilt.
 
-        A restarted worker repeats that code. A changed number is still saved, since it may build on
-        the iterations that the worker skips. So is data that only an earlier iteration has
-        assigned, but no new object: the worker may make its own on first use."""
+        A restarted worker repeats those assignments. A changed number is still saved, since the
+        number may build on iterations that the worker skips. Data that only an earlier iteration
+        has assigned is saved too. A new object is not saved, since the worker may create its own
+        object on first use."""
         for holder, key in self._rebuilt.pop(loop, ()):
             is_temporary = holder.is_namespace and key in self._census.temporaries
             is_new_object = type(holder.children.get(key)) in (Attributes, Cursor, Holder)
@@ -108,7 +114,7 @@ class FoundState:
                     self._rebuilt.setdefault(loop, []).append((holder, key))
 
     def leave_outermost_loop(self) -> None:
-        """Carries this loop's changes over to later checkpoints, since a restart will skip it."""
+        """Carries this loop's changes over to later checkpoints, since a restart skips the loop."""
         self._checksums.clear()
         self._rebuilt.clear()
         self._earlier_changes = collections.defaultdict(dict)
@@ -124,7 +130,8 @@ class FoundState:
         Raises Refusal if a parameter changes that is neither kept nor small enough to save."""
         packer = Packer(self._census, _SAVED_BYTES_MAX, Holder.is_original)
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
-        advanced: list[str] = []  # iterators and native objects, which a flag does not stand for
+        # `advanced` names changed iterators and native objects, which cast no doubt on a flag.
+        advanced: list[str] = []
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
             if holder.changes[key] == Change.REBUILT:
@@ -149,14 +156,14 @@ class FoundState:
             if is_scaler and id(value) not in self._registry.parts():
                 found.lost.append(str(key))
 
-        # Whether a value is safe to restore depends on what was lost beside it.
+        # Whether a value is safe to restore depends on which other values were lost.
         with_objects = {holder for holder, _ in packer.objects}
         for (holder, key), value in packer.packed.items():
             entry = holder.name(key), holder.path(), key
             # A flag may say that this process has set up something that is not saved.
             is_doubtful = holder.is_namespace or found.lost or holder in with_objects
             if holder.scope() in packer.private:
-                # With a token's time of expiry, a restart would not fetch a new token.
+                # If a token's expiry time were restored, the script would not fetch a new token.
                 found.lost.append(holder.name(key))
             elif type(value) is bool and is_doubtful:
                 found.stamps.append((*entry, stamp_of(value, self._registry)))
@@ -172,7 +179,7 @@ class FoundState:
         kept = self.kept_objects()
         modules = set(map(id, self._registry.modules()))
         for holder in self._census.holders.values():
-            # A holder that is not original is saved as a part of the entry that leads to it.
+            # An object that a restarted worker lacks is saved as part of the entry that holds it.
             if not holder.changes or not holder.is_original() or memory_of(holder.value) in kept:
                 continue
             is_whole = type(holder) is Elements and WHOLE in holder.changes
@@ -180,7 +187,7 @@ class FoundState:
             for key in keys:
                 value = holder.value if type(holder) in (Array, Cursor) else holder.get(key)
                 is_kept = memory_of(value) in kept and not holder.is_namespace
-                if id(holder.value) in modules:  # The registry has its numbers.
+                if id(holder.value) in modules:  # The registry saves a module's numeric attributes.
                     is_activation = getattr(value, "grad_fn", None) is not None
                     is_kept |= is_activation or type(value) in (bool, int, float)
                 if holder.changes[key] != Change.UNUSED and not (is_kept and is_data(value)):
@@ -197,7 +204,7 @@ class FoundState:
                 holder.changes.pop("param_groups", None)
                 pending.append(holder.get("param_groups"))
             elif holder:
-                found.add(number)  # Its `state_dict` is taken to be complete.
+                found.add(number)  # The object's `state_dict` is assumed to be complete.
                 pending += holder.members().values()
 
         # The containers within a saved object are saved with it.
@@ -213,18 +220,20 @@ class FoundState:
         return found
 
     def load(self, found: Found, within: object = None) -> list[str]:
-        """Restores the values, and returns the names of all that is not as it was saved.
+        """Restores the values, and returns the names of the values that are lost or differ.
 
-        With `within`, it restores only what that object holds, other than generators."""
-        for holder, key in self._census.update():  # Loading the kept state has replaced these.
-            # What was filled in place stays marked, since it may leave the kept state later.
+        If `within` is given, only the values inside that object are restored, except for random
+        number generators."""
+        # The load of the kept state changed these places.
+        for holder, key in self._census.update():
+            # An entry filled in place stays marked, since the entry may leave the kept state later.
             if holder.has_attributes or key in holder.children:
                 holder.changes.pop(key)
         inside = self._census.inside(within)
         unpacker = Unpacker(self._census)
         failed = list(found.lost)
 
-        # All values are unpacked before any is assigned, since they may refer to objects by path.
+        # All values are unpacked before any is assigned, since a value may be an object's path.
         values = []
         for name, path, key, packed in found.values:
             try:
@@ -232,12 +241,13 @@ class FoundState:
                 if within is not None and (holder not in inside or type(holder) is RandomGenerator):
                     continue
                 if (packed, holder.get(key)) == (found.process, os.getpid()):
-                    continue  # transformers' collators note which process has seeded them.
+                    continue  # transformers' collators store the pid for which they were seeded.
                 values.append((name, holder, key, unpacker.entry(holder, packed)))
             except KeyError:
                 failed.append(name)
 
-        # The script may have registered a table's hooks again, with handles of its own.
+        # The script may have registered the same hooks again, and holds their new handles. Such a
+        # hook table is left alone.
         tables = {holder for _, holder, _, _ in values if holder.path() in found.hooks}
         complete = {each for each in tables if _hook_names(each) == found.hooks[each.path()]}
         for _, holder, _, value in values:
@@ -251,7 +261,7 @@ class FoundState:
                 if id(value) in self._census.holders or not _is_equal(holder, key, value):
                     holder.assign(key, value)
             except Exception:
-                failed.append(name)  # An edited script has another kind of object there.
+                failed.append(name)  # An edited script may have another type at this place.
 
         # The restored values belong in this worker's own checkpoints too.
         self._census.update()
@@ -265,7 +275,7 @@ class FoundState:
         return failed
 
     def _partly_entered(self) -> Iterator[Holder]:
-        """Yields the seemingly unchanged containers of which the census has entered only a part."""
+        """Yields the seemingly unchanged containers that are too long for the census to walk."""
         for each in self._census.holders.values():
             is_partial = each.size() > MEMBERS_MAX and each.children
             if is_partial and not (each.changes or each.is_dormant):
@@ -283,7 +293,7 @@ class FoundState:
 
 
 def _checksum(holder: Holder) -> Checksum | None:
-    """Returns that of a long container, or None if that takes too long or is not plain data."""
+    """Returns a long container's checksum, or None if it is too large or not plain data."""
     if holder.size() > _SUMMED_ENTRIES_MAX:
         return None
     entries = holder.recorded.values() if type(holder) is Table else holder.value
@@ -297,7 +307,7 @@ def _hook_names(table: Holder) -> list[str]:
 def _is_equal(holder: Holder, key: Hashable, value: object) -> bool:
     """Whether an entry equals `value` already.
 
-    It then stays in place, since a running generator may refer to it."""
+    An equal entry is not replaced, since a running generator may refer to the present object."""
     present = holder.get(key)
     if not isinstance(holder, Table) or type(present) is not type(value):
         return False

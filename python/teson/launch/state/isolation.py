@@ -1,7 +1,9 @@
-"""An item runs on one worker only, so what it does to the kept weights is undone there. Where that
-is well defined, the changes travel with its value, and are then made on all workers.
+"""Keeps the kept modules equal on all workers, although each item runs on only one worker.
 
-step/side_effects.py does the same for attributes and all other objects.
+An item's changes to a module, such as BatchNorm statistics, are undone on the worker that computed
+the item. The changes travel with the item's result, and all workers apply them after the round. A
+change to a tensor that cannot be merged stops the job with an error. step/side_effects.py does the
+same for attributes and all other objects.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ def no_changes() -> Changes:
 
 
 def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
-    """Removing a parametrization registers its weight anew, as the last."""
+    """Restores the order of parameters, since removing a parametrization moves its weight last."""
     if list(parameters.keys()) != order and parameters.keys() == set(order):
         parameters.update({name: parameters.pop(name) for name in order})
 
@@ -39,7 +41,7 @@ class Backup:
     def __init__(self, value: object) -> None:
         self._copies: list[tuple[Any, Any]] = []
         pending: list[Any] = [value]
-        seen = {}  # It keeps them alive, so that no others get their ids.
+        seen = {}  # This dict keeps the visited objects alive, so that their ids are not reused.
         for each in pending:
             if id(each) in seen:
                 continue
@@ -64,18 +66,18 @@ class Backup:
 
 
 class ItemIsolation:
-    """Isolates the items of one round. Only that of a `once` may change weights."""
+    """Isolates the items of one round. Only the item of a `job.once` may change weights."""
 
     def __init__(
         self, index: ModelIndex, call: str, may_write: bool, compares: bool = False
     ) -> None:
-        """`compares`: whether to find writes to buffers through `.data`, by reading them."""
+        """With `compares`, buffers are hashed, which detects writes through `.data` too."""
         self._call = call
         self._may_write = may_write
         self._modules = index.modules
         self._orders = index.parameter_orders
         self._norms = [each for each in index.norms if each.track_running_stats]
-        self._names = index.names.copy()  # That calls no tensor's slow `__hash__`.
+        self._names = index.names.copy()  # `copy` avoids the slow `__hash__` of tensors.
         for norm in self._norms:
             for statistic in norm.buffers():
                 self._names.pop(statistic, None)
@@ -91,7 +93,7 @@ class ItemIsolation:
 
     @contextmanager
     def item(self) -> Iterator[Changes]:
-        """Surrounds an item. Afterwards, the dict that it yields has the item's changes."""
+        """Surrounds an item. Afterwards, the yielded dict has the item's changes."""
         versions = list(map(VERSION, self._names))
         trained = list(map(REQUIRES_GRAD, self._names))
         modes = list(map(TRAINING, self._modules))
@@ -113,7 +115,8 @@ class ItemIsolation:
         for index, (tensor, version, is_trained) in enumerate(zip(self._names, versions, trained)):
             if tensor._version != version:
                 if tensor in vectors:
-                    # They follow from the weights, so all items make the same update, as under DDP.
+                    # Spectral norm derives these vectors from the weights, so all items make the
+                    # same update, as all ranks do under DDP.
                     changes["tensors"][index] = tensor.clone()
                     tensor.copy_(vectors[tensor])
                 elif self._may_write:
@@ -131,7 +134,7 @@ class ItemIsolation:
 
     @torch.no_grad()
     def merge(self, by_item: list[Changes]) -> None:
-        """Makes the changes of all items, as one process would have."""
+        """Applies the changes of all items in order, as a single process would have."""
         tensors = list(self._names)
         for changes in by_item:
             for index, value in changes["tensors"].items():
@@ -150,7 +153,9 @@ def _statistics_of(norm: torch.nn.Module) -> Weights:
 
 
 def _add_statistics(norm: Any, old: Weights, new: Weights) -> None:
-    """An item has turned `old` into `new`. Earlier items have changed `norm` since."""
+    """Applies one item's update of the running statistics, from `old` to `new`, to `norm`.
+
+    `norm` already has the updates of the earlier items."""
     before = int(old["num_batches_tracked"])
     tracked = int(norm.num_batches_tracked)
     passes = int(new["num_batches_tracked"]) - before

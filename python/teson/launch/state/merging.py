@@ -1,7 +1,7 @@
-"""Rules that merge the changes which several items, such as microbatches, make to one value.
+"""Defines rules that merge the changes which several items make to one value.
 
-Each item starts from the same `old` value. No rule is assumed for a variable: step/side_effects.py
-finds those that give the result of a single process.
+Each item, such as a microbatch, starts from the same `old` value. No rule is assumed for a
+variable: step/side_effects.py finds the rules that give the result of a single process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .holders import MISSING
 from .values import digest
 
 _ARRAYS = (torch.Tensor, numpy.ndarray, numpy.generic)
-_ROUNDINGS = 64  # by which a sum of differences may miss a running sum
+_ROUNDINGS = 64  # A sum of differences may differ from a running sum by this many epsilons.
 _TOLERANCE_MAX = 0.02
 
 
@@ -49,7 +49,8 @@ def _add(old: Any, merged: Any, new: Any) -> Any:
     return merged + added
 
 
-# Each takes the old value, the result so far, and the next item's value. The names are stored.
+# A rule takes the old value, the result so far, and the next item's value. Checkpoints store the
+# rules' names.
 RULES: dict[str, Callable[[Any, Any, Any], Any]] = {
     "last item": lambda old, merged, new: new,
     "last change": lambda old, merged, new: new,
@@ -57,14 +58,16 @@ RULES: dict[str, Callable[[Any, Any, Any], Any]] = {
     "by element": lambda old, merged, new: _choose(new != old, new, merged),
     "maximum": lambda old, merged, new: _choose(new > merged, new, merged),
     "minimum": lambda old, merged, new: _choose(new < merged, new, merged),
-    "largest": lambda old, merged, new: max(merged, new, key=torch.numel),  # as a table of RoPE
+    # The rule "largest" suits a RoPE table that grows.
+    "largest": lambda old, merged, new: max(merged, new, key=torch.numel),
 }
 
 
 def predictions(rules: Iterable[str], old: object, by_item: list[Any]) -> dict[str, Any]:
     """Returns the merged value under each of the `rules` that can handle these types.
 
-    `by_item` has the value that each item has left, which is `old` itself if it changed nothing."""
+    `by_item` has the value that each item has left, which is `old` itself if the item changed
+    nothing."""
     changed = [each for each in by_item if each is not old] or [old]
     found = {}
     for name in rules:
@@ -78,7 +81,7 @@ def predictions(rules: Iterable[str], old: object, by_item: list[Any]) -> dict[s
 
 
 def are_close(left: Any, right: Any) -> bool:
-    """Whether two values are equal, but for the rounding of sums."""
+    """Whether two values are equal, up to the rounding errors of sums."""
     if left is right or type(left) is not type(right):
         return left is right
     if isinstance(left, float):
@@ -90,7 +93,7 @@ def are_close(left: Any, right: Any) -> bool:
         if not (is_alike and left.is_floating_point() and left.numel()):
             return digest(left) == digest(right)
         tolerance = min(_ROUNDINGS * torch.finfo(left.dtype).eps, _TOLERANCE_MAX)
-        # An element near zero may be the sum of large terms, so the largest sets the scale.
+        # An element near zero may be a sum of large terms, so the largest element sets the scale.
         scale = float(right.nan_to_num(0, 0, 0).abs().max())
         return torch.allclose(left, right, rtol=0, atol=tolerance * scale, equal_nan=True)
     if isinstance(left, (list, tuple)):

@@ -1,4 +1,4 @@
-"""The modules and tensors within the kept models."""
+"""Indexes the modules and tensors within the kept models, so that a step need not walk them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .identity.contents import Contents
 from .values import TensorNames, memory_of
 
 Weights = dict[str, torch.Tensor]  # parameters or buffers, by their names in a module
-# `map` applies these to many modules or tensors without running any Python code.
+# `map` applies these getters to many modules or tensors without running any Python code.
 _TABLES = operator.attrgetter("_modules", "_parameters", "_buffers")
 TRAINING = operator.attrgetter("training")
 VERSION = operator.attrgetter("_version")
@@ -53,11 +53,12 @@ def power_iteration_vectors(modules: Iterable[Module]) -> Iterator[tuple[Module,
 
 
 class ModelIndex:
-    """The results of one walk, which must not be changed. A step needs them several times, and
-    telling whether they still hold is much faster than walking again."""
+    """The results of one walk over the kept models. Callers must not change the results.
+
+    A step needs the results several times, and `is_current` is much faster than another walk."""
 
     def __init__(self, roots: NamedObjects) -> None:
-        """`roots`: modules and tensors, by name."""
+        """`roots` has the kept modules and tensors, by name."""
         models = (each for each in roots.values() if isinstance(each, Module))
         self.modules = list(dict.fromkeys(module for each in models for module in each.modules()))
         self.weights = {name: tensors_of(each) for name, each in roots.items()}
@@ -80,7 +81,8 @@ class ModelIndex:
         self._keys, self._values = self._entries(roots)
         dicts = [each for each in self._tables if isinstance(each, dict)]
         self._contents = Contents(dicts)
-        self._held = list(map(dict, dicts))  # so that no other objects get their addresses
+        # These copies keep the entries alive, so that their addresses are not reused.
+        self._held = list(map(dict, dicts))
 
     def trainable(self) -> TensorNames:
         """Returns the tensors that require a gradient now, with their names."""
@@ -101,7 +103,7 @@ class ModelIndex:
         return list(itertools.chain.from_iterable(map(_TABLES, self.modules)))
 
     def _entries(self, roots: NamedObjects) -> tuple[list[Any], list[Any]]:
-        """Reads what the contents leave out, such as TorchScript's native tables."""
+        """Returns the keys and values that `_contents` omits, such as TorchScript's tables."""
         keys: list[Any] = [set(each._non_persistent_buffers_set) for each in self._with_buffers]
         values: list[Any] = []
         for table in (roots, *self._scripted):

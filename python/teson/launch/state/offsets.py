@@ -14,11 +14,12 @@ from .census import Census, runs_in_threads
 from .holders import Change, Holder, Path
 from .values import digest, leaves_of
 
-Offset = tuple[str, Path, int, int]  # a variable's name and path, its file's name and offset
+# An offset has a variable's name and path, a digest of the file's name, and the file position.
+Offset = tuple[str, Path, int, int]
 
 
 def save_offsets(census: Census) -> list[Offset]:
-    """Returns those of the read-only files. A closed file or a pipe has none."""
+    """Returns the offsets of the script's read-only files, except for closed files and pipes."""
     if runs_in_threads():  # Even `tell()` could disturb another thread's reading.
         return []
     offsets = []
@@ -31,7 +32,7 @@ def save_offsets(census: Census) -> list[Offset]:
 
 
 def load_offsets(census: Census, offsets: list[Offset]) -> list[str]:
-    """Seeks in each file, and returns the names of the variables for which it cannot."""
+    """Seeks in each file, and returns the names of the variables whose offset is not restored."""
     # A thread or a loader's forked worker may be reading at the same offset.
     may_seek = not runs_in_threads() and not multiprocessing.active_children()
     failed = []
@@ -48,8 +49,10 @@ def load_offsets(census: Census, offsets: list[Offset]) -> list[str]:
 
 
 def _is_scripts_file(holder: Holder) -> bool:
-    """A library's own file is left alone, since it may lie beneath a decompressor or a parser. So
-    is a data set's, which its loader reads again."""
+    """Whether the holder's object is a file that the script itself reads.
+
+    A library's file is left alone, since a decompressor or a parser may be reading from the file. A
+    Dataset's file is left alone too, since the loader reads the Dataset again."""
     if not issubclass(type(holder.value), io.IOBase) or leaves_of(holder.path()):
         return False
     is_unused = any(parent.changes.get(key) == Change.UNUSED for parent, key in holder.lineage())
@@ -58,7 +61,9 @@ def _is_scripts_file(holder: Holder) -> bool:
 
 
 def _offset_of(file: Any) -> int:
-    """After `next()`, a text file tells only how far it has read ahead. That is negated."""
+    """Returns the file's offset, or the negated read-ahead offset if `tell()` fails.
+
+    `tell()` fails on a text file after `next()`."""
     try:
         return int(file.tell())
     except OSError:

@@ -1,4 +1,7 @@
-"""What kept objects held before the training, which is also what a restarted worker has."""
+"""Tracks the tensors that kept containers held before training, so that loads keep aliases.
+
+A restarted worker builds these *original* tensors too.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,9 @@ _Path = tuple[Any, ...]
 class OriginalTensors:
     """The tensors and arrays in a kept container, which the script may also know by other names.
 
-    One that is still there at a checkpoint is filled in place. One that has been replaced must not
-    be, since it may be a constant or a view of the weights."""
+    An original that the container still holds at a checkpoint is filled in place by a load. An
+    original that has been replaced is not filled, since that tensor may be a constant or a view of
+    the weights."""
 
     def __init__(self) -> None:
         self._tensors: dict[_Path, weakref.ref[Any]] = {}
@@ -28,7 +32,7 @@ class OriginalTensors:
             self._tensors.setdefault(path, weakref.ref(tensor))
 
     def locate(self, state: object) -> dict[_Path, _Path]:
-        """Returns, for each place that holds an original tensor, where that was at first."""
+        """Maps each place that now holds an original tensor to that tensor's first place."""
         first = {id(reference()): path for path, reference in self._tensors.items()}
         return {path: first[id(each)] for path, each in _tensors_in(state) if id(each) in first}
 
@@ -46,7 +50,7 @@ class OriginalTensors:
 
 
 def _filled(original: Any, saved: Any) -> Any:
-    """Copies `saved` into `original` and returns that, or returns `saved` if it does not fit."""
+    """Copies `saved` into `original` and returns `original`, or returns `saved` on a mismatch."""
     if original is None or (original.shape, original.dtype) != (saved.shape, saved.dtype):
         return saved
     if isinstance(original, numpy.ndarray):

@@ -1,8 +1,9 @@
-"""Turns the values that the census finds into data for another worker, and back.
+"""Serializes the values that the census (census.py) finds, for another worker or a checkpoint.
 
-An object that the other worker has too is sent as its path, so that aliases stay aliases. An
-instance of a plain Python class is sent as its attributes. No constructor runs, and no import.
-Both sides check the class with `_is_record`, since no code may come from the wire.
+An object that the receiver has too is sent as its path in the census, so that aliases stay aliases.
+An instance of a plain Python class is sent as its attributes. Unpacking runs no constructor and
+imports no module. Sender and receiver both check the class with `_is_record`, since received data
+must never run code.
 """
 
 from __future__ import annotations
@@ -44,9 +45,11 @@ from .registry import GENERATORS, load_state, new_generator, state_of
 from .values import is_ordinary, leaves_of
 from .variables import ATOMS, is_user_object, module_variable
 
-Packed = Any  # an atom, or a tuple of a kind, a number that its aliases share, and its parts
+# A packed value is either a scalar or string, or a tuple of a kind, an alias number and the parts.
+Packed = Any
 
-_ENTRY_BYTES = 64  # what an element of a container counts as, since it is slow to serialize
+# Each element of a container counts as this many bytes, since elements are slow to serialize.
+_ENTRY_BYTES = 64
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _TABLES = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
 _CLASSES: dict[str, type] = {cls.__name__: cls for cls in (*_SEQUENCES, *_TABLES)}
@@ -60,7 +63,7 @@ class NotData(Exception):
     def __init__(self, part: object) -> None:
         is_code = callable(part) and not hasattr(part, "state_dict")
         is_setup = is_code and is_declared(part, compat.SETS_ITSELF_UP)
-        # The loss of a harmless part needs no warning, since a new worker makes its own.
+        # A harmless part needs no warning, since a restarted worker creates such a part itself.
         self.is_harmless = is_setup or is_unwatched(part) or type(part) is types.ModuleType
 
 
@@ -73,7 +76,7 @@ class TooLarge(Exception):
 
 
 class Packer:
-    """Packs changes of up to `bytes_max` in all, and notes why it has left out the others.
+    """Packs changed values of up to `bytes_max` in total, and records why a value is left out.
 
     Checkpoints, items and guarded callbacks all send their changes this way. Each place ends up in
     exactly one of `packed`, `too_large` and `objects`. Tensors are not copied."""
@@ -86,14 +89,14 @@ class Packer:
         self._is_record = functools.cache(functools.partial(_is_record, census))
         self._bytes_left = bytes_max
         self._is_shared = is_shared
-        self._hides_secrets = True  # in the present entry
-        self._numbers: dict[int, int] = {}  # by the id of each packed object
+        self._hides_secrets = True  # whether the present entry is searched for secrets
+        self._numbers: dict[int, int] = {}  # the alias numbers, by the id of each packed object
 
         self.packed: Values = {}
         self.too_large: set[Place] = set()
-        # These values are not data. Each entry says whether the loss is harmless.
+        # These places hold values that are not data. The flag says whether the loss is harmless.
         self.objects: dict[Place, bool] = {}
-        # These scopes hold a credential, and perhaps its time of expiry.
+        # These scopes (Holder.scope) hold a credential, and perhaps the credential's expiry time.
         self.private: set[Holder | None] = set()
 
     def add(self, place: Place, value: Any) -> None:
@@ -122,7 +125,7 @@ class Packer:
         # A kept object's own entries are saved and compared in any case.
         self._hides_secrets = len(holder.path()) > 1 or holder.is_namespace
 
-        # Of a list that has only grown, the new elements are enough.
+        # If a list has only grown, only the new elements are sent.
         old = holder.get(key)
         is_longer = type(holder) is Elements and key == WHOLE and len(value) > len(old)
         if is_longer and all(map(operator.is_, old, value)):
@@ -136,7 +139,7 @@ class Packer:
             raise TooLarge
 
     def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
-        """Packs recursively. A temporary value gets no number, since its id may be reused."""
+        """Packs recursively. A temporary gets no alias number, since its id may be reused."""
         cls: Any = type(value)
         if cls in (str, bytes) and self._hides_secrets:
             if secrets.is_from_server(value):
@@ -175,19 +178,22 @@ class Packer:
             try:
                 return "instance", number, self._pack(cls), self._pack(vars(value))
             except NotData as error:
-                # Its data is lost with the part, as a new scheduler's is with its function.
+                # The instance's data is lost too, as when a new scheduler holds a function.
                 error.is_harmless &= not (is_user_object(value) or hasattr(cls, "state_dict"))
                 raise
         return "leaf", number, self._leaf(value, may_be_trained=False)
 
     def _pack_sample(self, value: Any) -> Packed:
-        """Lists, sets and the keys of dicts hold samples and IDs, which may come from a server."""
+        """Packs an element or a dict key. Strings are not searched for secrets here.
+
+        Elements and keys are often samples and IDs, which may well come from a server."""
         return value if type(value) in ATOMS else self._pack(value)
 
     def _leaf(self, value: Any, may_be_trained: bool = True) -> Any:
-        """Returns a tensor, array or scalar to send as it is. Raises NotData or TooLarge.
+        """Returns a tensor, array or scalar to send unchanged. Raises NotData or TooLarge.
 
-        A Parameter is accepted only with `may_be_trained`, since it arrives as a plain tensor."""
+        A Parameter is accepted only with `may_be_trained`, since the receiver gets a plain tensor.
+        """
         cls = type(value)
         if cls is ShardedTensor:
             raise TooLarge
@@ -202,7 +208,9 @@ class Packer:
 
 
 class Unpacker:
-    """Reverses one Packer. Unpack all values before assigning any, since they may hold paths."""
+    """Rebuilds the values of one Packer.
+
+    Unpack all values before assigning any, since an assignment may change where a path leads."""
 
     def __init__(self, census: Census) -> None:
         self._census = census
@@ -254,14 +262,15 @@ class Unpacker:
             instance: object = cls.__new__(cls)  # type: ignore[call-overload]
             vars(instance).update(self._unpack(body))
             return instance
-        return head  # a leaf, or MISSING
+        return head  # The value is a leaf, or MISSING.
 
 
 def _is_record(census: Census, cls: Any) -> bool:
     """Whether instances of `cls` may be sent as their attributes.
 
-    They must have no other state, and no code that runs when they are restored, called or freed.
-    The class must be the script's own, a dataclass, or one that the census has met."""
+    An instance must have no other state, and no code that runs when the instance is restored,
+    called or freed. The class must be the script's own, a dataclass, or a class that the census has
+    seen."""
     if cls is types.SimpleNamespace:
         return True
     has_more = slots_of(cls) or hasattr(cls, "__del__") or hasattr(cls, "__setstate__")

@@ -1,7 +1,8 @@
 """Keeps secrets out of the state that the census saves and sends.
 
-A secret is known by where it came from. One from an environment variable is stored as that
-variable's name, so each process fills in its own. One that a server has sent is not stored.
+A secret is recognized by its origin. A value from an environment variable is stored as the
+variable's name, so each process fills in its own value. A value from an HTTP response is not
+stored.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ import re
 from teson.launch.compat import Original
 
 _VARIABLE_LENGTH_MIN = 12  # A shorter value, such as "true", occurs in other text by chance.
-_WORD = re.compile(r"[\w.+/=-]{20,}")  # which is long enough for a token
-_RESPONSE_BYTES_MAX = 16 << 10  # A larger one is a download.
+_WORD = re.compile(r"[\w.+/=-]{20,}")  # Such a word is long enough to be a token.
+_RESPONSE_BYTES_MAX = 16 << 10  # A larger response is a download.
 _received = collections.deque[str](maxlen=1 << 16)  # the latest responses' words
 
 
@@ -33,7 +34,8 @@ def is_from_server(text: str | bytes) -> bool:
 def split_at_variable(text: str) -> tuple[str, list[str]] | None:
     """Returns an environment variable whose value is in `text`, and the text around that value.
 
-    A path is no secret, and the script may need the old one after it has changed."""
+    Paths are skipped: a path is no secret, and the script may need the old path after the variable
+    has changed."""
     for name, value in os.environ.items() if len(text) >= _VARIABLE_LENGTH_MIN else ():
         if len(value) >= _VARIABLE_LENGTH_MIN and value in text and not os.path.exists(value):
             return name, text.split(value)

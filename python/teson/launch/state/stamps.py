@@ -1,4 +1,4 @@
-"""Quick digests, by which a restarted worker checks the state that it cannot load."""
+"""Computes *stamps*: quick digests that check the state which a restart cannot load."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ _CLOCKS = [(clock, clock()) for clock in (time.time, time.monotonic)]
 def stamp_of(value: Any, registry: StateRegistry) -> int:
     """Returns a quick digest of a value that another process can compare with.
 
-    It leaves out the kept weights, but not a copy of them, such as the best so far."""
+    The digest leaves out the kept weights, but not a copy of the weights, such as the best model so
+    far."""
     if type(value) in NUMERIC + ATOMS or is_ordinary(value):
         return 0 if is_clock(value) else stamp(value)
     parts = getattr(value, "__dict__", {}) if is_own_object(value) else value
@@ -35,7 +36,7 @@ def stamp_of(value: Any, registry: StateRegistry) -> int:
         parts = list(parts.values())
     if type(value) in (types.FunctionType, types.BuiltinFunctionType):
         return digest(value.__qualname__)
-    if type(parts) not in (list, tuple):  # It may be lazy, as transformers' mappings are.
+    if type(parts) not in (list, tuple):  # The value may be lazy, as transformers' mappings are.
         return digest(type(value).__name__)
 
     numbers: list[object] = []
@@ -50,9 +51,9 @@ def stamp_of(value: Any, registry: StateRegistry) -> int:
 
 
 def backward_hooks(registry: StateRegistry) -> set[tuple[str, int]]:
-    """Returns the name of each kept tensor and module that has some, with a digest of their names.
+    """Returns the name and a digest of the hooks of each kept tensor or module with backward hooks.
 
-    The census enters only those that were there when the loop began."""
+    The census watches only the hook tables that had entries when the loop began."""
     owners: list[tuple[str, object]] = [(name, each) for each, name in registry.tensors().items()]
     for root, model in registry.of_type(torch.nn.Module).items():
         owners += model.named_modules(prefix=root)
@@ -68,12 +69,12 @@ def backward_hooks(registry: StateRegistry) -> set[tuple[str, int]]:
 
 
 def is_own_object(value: object) -> bool:
-    """Whether only the script sets its attributes. A trainer sets some of a module's."""
+    """Whether only the script sets the object's attributes. A trainer also writes to modules."""
     return is_user_object(value) and not isinstance(value, torch.nn.Module)
 
 
 def is_clock(value: object) -> bool:
-    """Whether it is a time within this process's life, as scripts take to measure their speed."""
-    if type(value) is int and 1e10 < value < 1e19:  # nanoseconds
+    """Whether `value` looks like a timestamp of this process, as scripts take to measure speed."""
+    if type(value) is int and 1e10 < value < 1e19:  # The value may be in nanoseconds.
         value /= 1e9
     return type(value) is float and any(start - 60 <= value <= now() for now, start in _CLOCKS)

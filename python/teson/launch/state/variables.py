@@ -1,4 +1,4 @@
-"""Finds a script's variables, and what can be reached from them."""
+"""Finds a script's variables, and the objects that can be reached from the variables."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from typing import Any, Callable, NamedTuple
 from teson.launch.runtime.call_site import is_user_file
 
 ATOMS = (type(None), bool, int, float, str, bytes)
-_ELEMENTS_MAX = 16  # that are visited in one container
+_ELEMENTS_MAX = 16  # `walk` visits this many elements of a list, and four times as many of a dict.
 
 
 class Variable(NamedTuple):
     """A place that holds a value: `owner[key]`, a frame's local, or the cell of a closure."""
 
-    path: str  # as the user would write it
-    value: Any  # when it was found
-    # The owner of a tuple's element is that tuple's Variable. Without one, it cannot be assigned.
+    path: str  # the name as the user would write it
+    value: Any  # the value at the time when the variable was found
+    # The owner of a tuple's element is the tuple's Variable. A Variable without an owner cannot be
+    # assigned.
     owner: Any = None
     key: Any = None
 
@@ -47,7 +48,7 @@ class Variable(NamedTuple):
             self.owner.cell_contents = value
         elif isinstance(self.owner, types.FrameType):
             self.owner.f_locals[self.key] = value
-            if sys.version_info < (3, 13):  # whose f_locals is a copy
+            if sys.version_info < (3, 13):  # Before Python 3.13, `f_locals` is a copy.
                 ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.owner), 0)
         elif isinstance(self.owner, Variable):
             items = self.owner.read()
@@ -67,12 +68,12 @@ def is_user_class(cls: type) -> bool:
 
 
 def is_user_object(value: object) -> bool:
-    """Whether it is a namespace, or an instance of one of the script's own classes."""
+    """Whether `value` is a namespace, or an instance of one of the script's own classes."""
     return type(value) in (types.SimpleNamespace, argparse.Namespace) or is_user_class(type(value))
 
 
 def frame_variables(frame: types.FrameType) -> list[Variable]:
-    """Returns the locals and globals of a frame, and then those of the script's calling frames."""
+    """Returns the locals and globals of `frame`, followed by those of the script's callers."""
     found: dict[str, Variable] = {}
     for each, _ in traceback.walk_stack(frame):
         if each is frame or is_user_file(each.f_code.co_filename):
@@ -92,7 +93,8 @@ def walk(
 ) -> Iterator[Variable]:
     """Yields up to `limit` variables, breadth first, except for objects with `excluded` ids.
 
-    It enters containers, objects for which `opens` is true, and the script's own code."""
+    The walk enters containers and the objects for which `opens` is true. With `enters_code`, the
+    walk also enters the script's own functions, generators and modules."""
     roots = list(roots)
     excluded = set(excluded)
     entered = set()
@@ -119,11 +121,11 @@ def walk(
 
 
 def uses_of(value: object, limit: int) -> tuple[set[int], set[str]]:
-    """Returns what a generator or an iterable object of the script's may use when it runs.
+    """Returns what a generator or one of the script's iterables may use while running.
 
-    That is the ids of the objects that it can reach, and the names of the global and enclosing
-    variables that its code reads."""
-    # `walk` follows neither a generator's globals nor an object's methods, so they become roots.
+    The result has the ids of the reachable objects, and the names of the global and enclosing
+    variables that the reachable code reads."""
+    # `walk` follows neither a generator's globals nor an object's methods, so both become roots.
     roots = [Variable("", value)]
     for each in [v.value for v in walk(roots, limit)]:
         if type(each) is types.GeneratorType and each.gi_frame:
@@ -144,7 +146,7 @@ def uses_of(value: object, limit: int) -> tuple[set[int], set[str]]:
 def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Variable]:
     """Yields the first entries of a container, or the attributes of an object that `opens`."""
     path, value = variable[:2]
-    # isinstance would ask a lazy proxy for its class, and so wake it.
+    # `isinstance` would ask a lazy proxy for its class, which would load the proxy's target.
     if issubclass(type(value), dict):
         for key, item in list(itertools.islice(dict.items(value), 4 * _ELEMENTS_MAX)):
             if type(key) in ATOMS:

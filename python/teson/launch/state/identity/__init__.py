@@ -1,1 +1,1 @@
-"""Restores what saved values do not say: which of them are one object, or name one by its id."""
+"""Restores object identity, which saved values lack: aliases, and keys such as `id(parameter)`."""

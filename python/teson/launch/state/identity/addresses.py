@@ -8,7 +8,7 @@ from teson.launch.state.census import Census
 from teson.launch.state.holders import MISSING, WHOLE, Path, Table
 from teson.launch.state.values import leaves_of
 
-# It has the path of a dict or set, and that of the object behind each address among its keys.
+# The tuple has the path of a dict or set, and the path of the object behind each `id` key.
 Addresses = tuple[Path, dict[int, Path]]
 
 
@@ -20,13 +20,14 @@ def save_addresses(census: Census) -> list[Addresses]:
             keys = holder.recorded if type(holder) is Table else holder.value
             if type(next(iter(keys), None)) is int and (known := census.holders.keys() & keys):
                 found.append((holder.path(), {key: census.holders[key].path() for key in known}))
-    return [each for each in found if not leaves_of(each)]  # An object cannot be sent as a key.
+    # A path with an object as a key cannot be sent.
+    return [each for each in found if not leaves_of(each)]
 
 
 def load_addresses(census: Census, saved: list[Addresses]) -> None:
-    """Replaces the addresses that a load has brought by this process's."""
+    """Replaces the ids that came from a checkpoint with the ids of this process's objects."""
     for path, objects in saved:
-        with suppress(KeyError):  # The census names an object that is lost.
+        with suppress(KeyError):  # The census already warns of a lost object.
             holder = census.find(path)
             own = {old: id(census.find(each).value) for old, each in objects.items()}
             if not isinstance(holder, Table):

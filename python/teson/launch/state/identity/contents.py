@@ -21,10 +21,10 @@ def _hash_addresses() -> Any:
 
 
 class Contents:
-    """The addresses of what some containers held when it was made.
+    """A hash of the addresses of the objects that some containers held at one moment.
 
-    A new object may get a freed one's address. So a replacement is certain to be seen only if the
-    caller keeps the old object alive."""
+    A new object may get a freed object's address. So a replacement is certain to be seen only if
+    the caller keeps the old object alive."""
 
     def __init__(self, containers: Iterable[Any]) -> None:
         self._dicts: list[dict[object, object]] = []
@@ -32,10 +32,10 @@ class Contents:
         for each in containers:
             if issubclass(type(each), dict):
                 self._dicts.append(each)
-                # It has an order of its own, beside that of its base class.
+                # An OrderedDict stores its order apart from the underlying dict.
                 if issubclass(type(each), collections.OrderedDict) and dict.__len__(each) > 1:
                     self._views.append(collections.OrderedDict.keys(each))
-            elif issubclass(type(each), Mapping):  # such as the attributes of a class
+            elif issubclass(type(each), Mapping):  # A class's attributes are such a mapping.
                 self._views.append(each.values())
             else:
                 self._views.append(each)

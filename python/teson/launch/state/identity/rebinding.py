@@ -1,9 +1,9 @@
 """Repeats assignments that involve kept state, such as `self.current = self.hard`.
 
-Kept state is saved as a tree of values, which does not say which of them are one object. Its
-containers are loaded in place, so that other references to them stay valid. An entry that the
-script has bound to another container must thus be rebound first, or the load would overwrite its
-earlier one.
+Kept state is saved as a tree of values, which does not record aliases. Containers are loaded in
+place, so that other references to a container stay valid. An entry that the script has bound to
+another container must thus be rebound first, or the load would overwrite the entry's earlier
+container.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from teson.launch.state.values import leaves_of, memory_of, restore
 
 _CONTAINERS = (dict, list, set, collections.deque)
 
-Entries = list[tuple[Path, Hashable, bool]]  # each with whether it has changed
-# It has the entries that were assigned one object, that object's path within the kept state, and
-# its *origin*: the path at which a restarted worker has it too.
+Entries = list[tuple[Path, Hashable, bool]]  # The flag says whether the entry has changed.
+# A binding has the entries that were assigned one object, that object's path within the kept state,
+# and the object's *origin*: the path at which a restarted worker has the object too.
 Binding = tuple[Entries, Path, Optional[Path]]
 
 
@@ -32,7 +32,7 @@ def find_bindings(census: Census, kept: set[object]) -> list[Binding]:
     changed = (each for each in census.holders.values() if each.changes and each.is_original())
     for holder in changed:
         keys = {key for key, change in holder.changes.items() if change == Change.STATE}
-        if type(holder.value) is list:  # A load may replace all its elements.
+        if type(holder.value) is list:  # A load may replace all elements of a list.
             keys.update(holder.members())
         for key in keys - {WHOLE, ORDER}:
             own = census.holders.get(id(holder.get(key)))
@@ -43,11 +43,12 @@ def find_bindings(census: Census, kept: set[object]) -> list[Binding]:
     for own, entries in assigned.items():
         if memory_of(own.value) in kept and (source := _path_in_kept_state(own, census, kept)):
             bindings.append((entries, source, own.path() if own.is_original() else None))
-    return [each for each in bindings if not leaves_of(each)]  # An object cannot be sent as a key.
+    # A path with an object as a key cannot be sent.
+    return [each for each in bindings if not leaves_of(each)]
 
 
 def _path_in_kept_state(own: Holder, census: Census, kept: set[object]) -> Path | None:
-    """Returns a path through a kept container, or else through a trainer or a callback."""
+    """Returns a path to `own` through a kept container, or else through a trainer or callback."""
     parents = filter(None, (own.parent, *map(census.holders.get, own.referrers)))
     for parent in sorted(parents, key=lambda each: id(each.value) not in kept):
         if id(parent.value) in kept or not census.find(parent.path()[:1]).is_namespace:
@@ -59,7 +60,7 @@ def _path_in_kept_state(own: Holder, census: Census, kept: set[object]) -> Path 
 
 @contextmanager
 def rebinding(census: Census, bindings: list[Binding]) -> Iterator[None]:
-    """Surrounds the load of the kept state, after which the census must be up to date."""
+    """Surrounds the load of the kept state. The block must leave the census up to date."""
     originals: dict[Path, Holder] = {}
     for entries, source, origin in bindings:
         for path, key, _ in entries:
@@ -89,7 +90,7 @@ def rebinding(census: Census, bindings: list[Binding]) -> Iterator[None]:
                     places.append((census.find(path), key))
     if bindings:
         census.update(is_thorough=False)
-    for holder, key in places:  # They belong in this worker's own checkpoints too.
+    for holder, key in places:  # The entries belong in this worker's own checkpoints too.
         holder.changes[key] = Change.STATE
 
 

@@ -1,7 +1,8 @@
-"""Gives padded and packed batches FlashAttention, which takes no mask.
+"""Lets padded and packed batches use FlashAttention, which takes no mask.
 
-With a mask, deterministic SDPA has a backward kernel with one thread block for each head and
-sequence. So a mask is split into blocks that need none. Padding tokens keep their values too.
+With a mask, deterministic SDPA has a slow backward kernel, with one thread block for each head and
+sequence. So this module splits a mask into blocks that need no mask. The outputs for padding tokens
+stay the same too.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def register(functions: AttentionInterface) -> None:
     ) -> Any:
         mask = attention_mask
         if not rest and more.get("position_bias") is None and _would_gain(query, mask):
-            if mask not in _known or _known[mask][0] != mask._version:  # Layers share it.
+            if mask not in _known or _known[mask][0] != mask._version:  # All layers share one mask.
                 _known[mask] = mask._version, _split(mask[:, 0])
             _, blocks = _known[mask]
             if blocks:
@@ -93,7 +94,7 @@ def _split(mask: Tensor) -> list[list[MaskBlock]]:
 def _blocks_of(ranges: list[list[int]]) -> list[MaskBlock]:
     """Groups one sequence's queries into blocks, given the range of keys for each query.
 
-    Returns nothing unless the blocks' ranges are equal or disjoint."""
+    Returns an empty list unless the blocks' ranges are equal or disjoint."""
     blocks: list[MaskBlock] = []
     for (begin, end), rows in itertools.groupby(ranges):
         count = len(list(rows))
@@ -131,6 +132,6 @@ def _by_blocks(
         if each.end
     }
     like = next(iter(outputs.values()))
-    for index in set(range(len(blocks))) - outputs.keys():  # left padding
+    for index in set(range(len(blocks))) - outputs.keys():  # These blocks are left padding.
         outputs[index] = like.new_zeros(1, blocks[index].queries, *like.shape[2:])
     return torch.cat([outputs[index] for index in sorted(outputs)], 1)

@@ -1,4 +1,8 @@
-"""Gives a Trainer the global batch that it has under torchrun."""
+"""Gives a Trainer the global batch size that the same script has under torchrun.
+
+Each Trainer sees a world size of 1, so gradient accumulation is multiplied by `--lanes`, which
+stands for torchrun's number of processes.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ _WORLD_SIZE = re.compile(r"[^#]*(WORLD_SIZE|world_size|num_processes|device_coun
 
 
 def scale_batch(args: Any, lanes: int) -> None:
-    """Several trainers may share their arguments, which are scaled only once."""
+    """Multiplies the `_SCALED` arguments by `lanes`, only once even if trainers share `args`."""
     before = getattr(args, "_teson_lanes", 1)
     args._teson_lanes = max(lanes, before)
     for name in _SCALED:
@@ -26,7 +30,7 @@ def scale_batch(args: Any, lanes: int) -> None:
 
 
 def settle_batch(trainer: Any) -> None:
-    """Chooses the lanes if the user has not, by the workers with which the run has begun."""
+    """Scales the batch if some of the run's first workers would be idle, and checks the batch."""
     runner = current.runner()
     args = trainer.args
     first = runner.script.first_workers

@@ -1,7 +1,8 @@
-"""Decides where a Trainer's callbacks run.
+"""Decides on which workers a Trainer's callbacks run.
 
-Events that report run on the leader, and all workers then get what they have changed. Any other may
-change the model, and so runs everywhere, with `is_world_process_zero` true on the leader alone.
+Reporting events, such as `on_log`, run on the leader, and all workers then get the callbacks'
+changes. Any other event may change the model, and so runs on every worker, with
+`is_world_process_zero` true only on the leader.
 """
 
 # transformers has few type annotations.
@@ -36,7 +37,7 @@ from .trackers import Trackers, is_tracker
 
 _REPORTING = ("on_log", "on_save", "on_evaluate", "on_predict")
 _BEGINNING = ("on_init_end", "on_train_begin")
-# These are too early or too frequent for a round.
+# These events are too early or too frequent for the workers to synchronize after them.
 _UNSYNCHRONIZED = ("on_init_end", "on_substep_end", "on_prediction_step")
 
 
@@ -47,7 +48,9 @@ def _handles(callback: TrainerCallback, event: str) -> bool:
 
 
 def _state_in(event: str, callback: TrainerCallback, unchanged: UnchangedData) -> Attributes:
-    """Leaves long lists to the census, which is quicker, unless the callback handles the event."""
+    """Returns the callback's attributes, without long lists unless the callback handles `event`.
+
+    The census finds changes to long lists faster."""
     attributes = getattr(callback, "__dict__", {})
     if not _handles(callback, event):
         attributes = {
@@ -59,7 +62,7 @@ def _state_in(event: str, callback: TrainerCallback, unchanged: UnchangedData) -
 
 
 class LineProgressCallback(PrinterCallback):
-    """Takes the place of the progress bar, since the run has a progress line of its own."""
+    """Replaces the Trainer's progress bar, since the run has a progress line of its own."""
 
     def on_log(
         self,
@@ -69,7 +72,7 @@ class LineProgressCallback(PrinterCallback):
         logs: Any = None,
         **details: Any,
     ) -> None:
-        # Unlike the bar, its base class would remove "total_flos" from everybody's logs.
+        # PrinterCallback, unlike the bar, would remove "total_flos" from the shared `logs`.
         super().on_log(args, state, control, dict(logs), **details)
 
 
@@ -80,16 +83,17 @@ class JobCallbackHandler(CallbackHandler):
 
     @classmethod
     def adopt(cls, handler: Any) -> None:
-        """Converts a handler that a trainer has put in the place of ours."""
+        """Converts the handler of a Trainer subclass that has installed its own handler."""
         if not isinstance(handler, cls):
             handler.__class__ = type(type(handler).__name__, (cls, type(handler)), {})
             handler._start()
 
     def _start(self) -> None:
         self.trackers = Trackers()
-        self.unchanged_data = UnchangedData()  # of the trainer too
+        self.unchanged_data = UnchangedData()  # This object covers the trainer's attributes too.
         self._guarded = GuardedState()
-        # What the running epoch's on_epoch_begin has seen, and what a new worker's is to see.
+        # `epoch_start` has the epoch and step that the running epoch's `on_epoch_begin` saw.
+        # `entering` has the saved values that this event must see on a restarted worker.
         self.epoch_start: StateDict = {}
         self.entering: StateDict | None = None
 
@@ -115,7 +119,7 @@ class JobCallbackHandler(CallbackHandler):
         if all(type(each) is DefaultFlowCallback for each in callbacks):
             return call()
         if runner.is_local:
-            # If a callback has called the trainer on all workers, the leader reports for them.
+            # If a callback has called the trainer on all workers, only the leader reports.
             is_silent = runner.defers_to_leader and event in _REPORTING
             return control if is_silent else call()
         if event in _REPORTING:
@@ -140,10 +144,11 @@ class JobCallbackHandler(CallbackHandler):
         return control
 
     def _follow_leader(self, control: TrainerControl) -> None:
-        """Takes the leader's decisions, since a callback may stop the training by its clock."""
+        """Adopts the leader's TrainerControl, since a callback may decide by its own clock."""
         runner = current.runner()
         offer = self._guarded.offer() if runner.workers.leads else ()
-        # An empty offer adds nothing, since stored witnesses have hashed only the first two.
+        # An empty offer adds no element, since stored witnesses have hashed only the first two
+        # elements.
         own: tuple[Any, ...] = vars(control), self.trackers.runs, *offer
         flags, self.trackers.runs, *offered = runner.from_leader(own)
         if offered:
@@ -178,7 +183,7 @@ class JobCallbackHandler(CallbackHandler):
                 name, args, state, control, **keywords
             )
 
-        # Any worker may lead later, and then needs what the first events have set up.
+        # Any worker may become the leader, and then needs what the first events have set up.
         is_guarded = event in _BEGINNING and is_everywhere
         state.is_world_process_zero = state.is_local_process_zero = is_guarded or is_main
         trackers = list(filter(is_tracker, callbacks))
@@ -206,7 +211,7 @@ class JobCallbackHandler(CallbackHandler):
         control: TrainerControl,
         details: dict[str, Any],
     ) -> None:
-        """Makes the `call` of an event on the leader, and gives all workers its changes."""
+        """Makes the `call` of an event on the leader, and gives all workers the call's changes."""
         first_line = max(len(state.log_history) - 1, 0)
         has_run_here = False
 

@@ -1,6 +1,6 @@
-"""Computes transformers' standard loss without fp32 copies of all logits, and with the same bits.
+"""Computes transformers' causal LM loss in chunks, with less memory and the same bits.
 
-The original holds three such copies: 6.3 GB for 4,096 tokens of Llama 3.
+The original holds three fp32 copies of all logits: 6.3 GB for 4,096 tokens of Llama 3.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from transformers.loss import loss_utils
 from teson.launch.compat import CAUSAL_LOSS, Original
 
 _CHUNK_ELEMENTS = 1 << 25
-# Every row keeps its alignment, on which the order of the softmax kernel's additions depends.
+# A chunk has a multiple of this many rows, so that every row keeps its memory alignment. The order
+# of the softmax kernel's additions depends on the alignment.
 _ROW_MULTIPLE = 16
 
 
 def adapt() -> None:
     """Patches the models' `loss_function`, unless the standard loss has unknown options.
 
-    The standard loss itself must stay, since Trainer knows by its identity that labels are shifted.
-    """
+    ForCausalLMLoss itself is not replaced, since Trainer checks for that very function to know that
+    labels are shifted."""
     standard = loss_utils.ForCausalLMLoss
     parts = standard, loss_utils.fixed_cross_entropy
     options = {name for each in parts for name in inspect.signature(each).parameters}
@@ -106,7 +107,7 @@ def _widened_losses(logits: Tensor, targets: Tensor, ignored: int) -> Tensor:
 
 
 class _TokenLosses(torch.autograd.Function):
-    """Each token's cross-entropy. Both passes widen only a chunk of rows at a time."""
+    """Computes each token's cross-entropy. Both passes upcast one chunk of rows at a time."""
 
     @staticmethod
     def forward(context: Any, logits: Tensor, targets: Tensor, ignored: int) -> Tensor:

@@ -1,4 +1,4 @@
-"""Brings a Trainer's rare events into the few steps of `teson launch --check`."""
+"""Makes a Trainer evaluate, save and end an epoch in the few steps of `teson launch --check`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from teson.launch.runtime import process
 if TYPE_CHECKING:
     from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-_EVENT_STEPS = (2, 7)  # before the restart, and after the rejoin
+_EVENT_STEPS = (2, 7)  # One step precedes the check's restart, and one follows the rejoin.
 
 
 def prepare_check(trainer: Trainer, run_dir: str) -> None:
-    """Makes the trainer evaluate, save and end an epoch early, if it would ever do so.
+    """Makes the trainer evaluate, save and end an epoch early, if a full run would do so at all.
 
-    It also moves `output_dir` into the check's folder, where no real run looks."""
+    `output_dir` moves into the check's folder, where no real run looks."""
     from transformers import TrainerCallback
 
     class CheckCallback(TrainerCallback):  # type: ignore[misc, unused-ignore]

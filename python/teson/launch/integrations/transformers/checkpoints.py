@@ -1,4 +1,4 @@
-"""Checks the Trainer's own checkpoints, where a script depends on them."""
+"""Checks the Trainer's checkpoints for `resume_from_checkpoint` and `load_best_model_at_end`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def starting_point(args: TrainingArguments, wanted: Any) -> Any:
     """Returns the `resume_from_checkpoint` with which this training first began.
 
-    A script that looks for its newest checkpoint would otherwise find one of this very run, when
+    A script that calls `get_last_checkpoint` would otherwise find a checkpoint of this very run, if
     all workers restart before Tesón has saved anything."""
     from transformers.trainer_utils import get_last_checkpoint
 
@@ -29,7 +29,7 @@ def starting_point(args: TrainingArguments, wanted: Any) -> Any:
     elif wanted is True:
         wanted = get_last_checkpoint(args.output_dir)  # type: ignore[no-untyped-call]
         if not wanted:
-            return True  # for the Trainer's own error
+            return True  # The Trainer will raise its own error.
 
     if wanted and not os.path.isdir(wanted):
         raise Refusal(
@@ -53,7 +53,8 @@ def check_best_model(trainer: Trainer, is_final: bool) -> None:
     best = trainer.state.best_model_checkpoint
     if not trainer.args.load_best_model_at_end or not best or os.path.isdir(best):
         return
-    # After a rollback, a better one may have displaced it, and will be found again.
+    # After a rollback, the best checkpoint may be gone because a later, better checkpoint has
+    # displaced it. The repeated steps will find the better checkpoint again.
     if is_final or not any(pathlib.Path(best).parent.glob("checkpoint-*")):
         if not current.runner().workers.replayed_step:
             raise Refusal(

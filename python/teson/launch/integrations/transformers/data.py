@@ -1,4 +1,4 @@
-"""Makes a Trainer's batches depend on their place alone, so that a new worker can skip to one."""
+"""Makes each batch of a Trainer depend only on its position, so that a restart can skip ahead."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ class _Wrapper:
         return len(self._wrapped)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_wrapped":  # while it is being unpickled
+        if name == "_wrapped":  # The attribute is missing during unpickling.
             raise AttributeError(name)
         return getattr(self._wrapped, name)
 
 
 class _Indices(list[Any]):
-    """The indices of a batch, which take its place in the pass along to a loader's worker."""
+    """The sample indices of a batch, which carry the batch's position to a DataLoader worker."""
 
     def __init__(self, place: int, original: Any) -> None:
         super().__init__(original)
@@ -39,7 +39,7 @@ class _Indices(list[Any]):
 
 
 class _PlacingSampler(_Wrapper):
-    """A batch sampler whose batches know their place, since it may yield the same one twice."""
+    """A batch sampler that numbers its batches, since the same indices may occur twice."""
 
     def __init__(self, sampler: Any, first: int) -> None:
         vars(self).update(_wrapped=sampler, _teson_part=sampler, _first=first)
@@ -53,20 +53,22 @@ class _PlacingSampler(_Wrapper):
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self._wrapped.__reduce_ex__(protocol)
 
-    __class__ = property(lambda self: type(self._wrapped))  # for isinstance
+    __class__ = property(lambda self: type(self._wrapped))  # `isinstance` sees the wrapped class.
 
 
 class SeededDataset(_Wrapper):
-    """Reads and collates each batch under a seed of its own, in whichever process does that."""
+    """Reads and collates each batch under the batch's own seed, in any DataLoader process."""
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any]) -> None:
         super().__init__(dataset)
         self._collate = collate
         self._seed = torch.initial_seed()
         self.shared_epoch = torch.zeros((), dtype=torch.int64).share_memory_()  # type: ignore[no-untyped-call]
-        self.has_state = self.shared_epoch.clone().share_memory_()  # A batch has changed some.
+        # `has_state` becomes 1 once reading a batch has changed the data set or the collator.
+        self.has_state = self.shared_epoch.clone().share_memory_()
         self._pipeline: Pipeline | None = None
-        self._may_be_pinned = False  # the last batch, whose copy to the GPU may still be queued
+        # `_may_be_pinned` is about the last batch, whose copy to the GPU may still be queued.
+        self._may_be_pinned = False
 
     def __getstate__(self) -> object:
         return vars(self) | {"_pipeline": None}
@@ -76,7 +78,7 @@ class SeededDataset(_Wrapper):
 
     @property
     def _teson_is_seekable(self) -> bool:
-        """Whether each batch follows from its place, so that the loader needs no journal."""
+        """Whether each batch follows from its position, so that the loader needs no journal."""
         return not self.has_state
 
     def __getitem__(self, index: int) -> Any:
@@ -87,7 +89,7 @@ class SeededDataset(_Wrapper):
             self._pipeline = Pipeline()
             self._pipeline.search(self)
         before, has_gpu = self._pipeline.state(), torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-        if has_gpu and self._may_be_pinned:  # The collator may reuse that memory.
+        if has_gpu and self._may_be_pinned:  # The collator may reuse the pinned memory.
             torch.cuda.current_stream().synchronize()
         key = indices.place if type(indices) is _Indices else indices
         indices = getattr(indices, "original", indices)
@@ -105,8 +107,10 @@ def _is_pageable(batch: Any) -> bool:
 
 
 class RereadLoader(_Wrapper):
-    """A loader that must read the batches that it skips: that of an IterableDataset, whose
-    batches get seeds from the `epoch` here, or one whose collator has state."""
+    """A loader that skips batches by reading and dropping them.
+
+    An IterableDataset needs this wrapper, and its batches are seeded from `epoch`. A data set or
+    collator with state needs the wrapper too, with None for `epoch`."""
 
     def __init__(self, loader: Any, epoch: int | None) -> None:
         super().__init__(loader)
@@ -134,7 +138,7 @@ def skip_batches(skip: Callable[[Any, int], Any], dataloader: Any, num_batches: 
 
 
 class Lookahead(Iterator[Any]):
-    """Reads a step's batches before the trainer asks for them, and counts those that it takes."""
+    """Reads a step's batches before the trainer asks, and counts the batches that it takes."""
 
     def __init__(self, source: Iterator[Any]) -> None:
         self.source = source
@@ -142,7 +146,7 @@ class Lookahead(Iterator[Any]):
         self._ahead: list[Any] = []
 
     def peek(self, batches: int) -> list[Any]:
-        """Returns up to so many of the next batches."""
+        """Returns the next `batches` batches without consuming them, or fewer at the end."""
         self._ahead += islice(self.source, max(batches - len(self._ahead), 0))
         return self._ahead[:batches]
 
@@ -153,7 +157,7 @@ class Lookahead(Iterator[Any]):
 
 
 def seeded_dataset(loader: Any) -> SeededDataset | None:
-    """Returns what `seed_batches` has put into a loader of a map-style data set."""
+    """Returns the SeededDataset that `seed_batches` has put into `loader`, or None."""
     dataset = getattr(loader, "dataset", None)
     return dataset if isinstance(dataset, SeededDataset) else None
 
@@ -165,15 +169,18 @@ def _collated(batch: Any) -> Any:
 def seed_batches(
     loader: Any, epoch: int, call: object, is_joining: bool = False, skipped: int = 0
 ) -> Any:
-    """Returns the loader to use in this epoch.
+    """Makes the batches of `loader` reproducible, and returns the loader to use in this epoch.
 
-    `call` tells this training or evaluation from the script's others. `skipped` batches are
-    already missing from the loader's start."""
+    `call` distinguishes this training or evaluation from the script's other calls. `skipped`
+    batches are already missing from the loader's start."""
     has_places = current.runner().script.version >= Version.PLACED_SEEDS
-    seed = hash_text(repr((call, epoch))) >> 1 if has_places else epoch  # It must fit an int64.
+    # The seed must fit an int64.
+    seed = hash_text(repr((call, epoch))) >> 1 if has_places else epoch
     base = getattr(loader, "base_dataloader", loader)
     if getattr(base, "persistent_workers", False) and base.generator is None:
-        # Only its first iterator draws a seed, and a new worker's first is the others' later one.
+        # With persistent workers, only the loader's first iterator draws a seed. A restarted worker
+        # creates that iterator later than its peers did, so the seed must not come from the global
+        # generator.
         base.generator = torch.Generator().manual_seed(torch.initial_seed())
     if getattr(base, "batch_sampler", None) is None or isinstance(
         base.dataset, torch.utils.data.IterableDataset
@@ -187,10 +194,10 @@ def seed_batches(
         if has_places:
             vars(base)["batch_sampler"] = _PlacingSampler(base.batch_sampler, skipped)
     if base is not loader and str(getattr(loader, "device", "")).startswith("cuda"):
-        # Each worker loads the microbatches of all, and would wait for each tensor's copy.
+        # Each worker loads the microbatches of all workers, and would wait for each tensor's copy.
         loader._non_blocking = True
     base.dataset.shared_epoch.fill_(seed)
-    # A sampler may have a generator that goes on from one epoch to the next.
+    # A sampler's generator may carry over between epochs, so a restart replays the earlier epochs.
     for earlier in range(epoch if is_joining else 0):
         if hasattr(loader, "set_epoch"):
             loader.set_epoch(earlier)
@@ -202,15 +209,16 @@ def seed_batches(
 class EvaluationWindows(_Wrapper):
     """An evaluation's loader, read ahead so that several workers can share a window of batches."""
 
-    _SIZE = 128  # The same for any number of workers, since an item's seed follows from its place.
+    # The size is the same for any number of workers, since an item's seed follows from its index.
+    _SIZE = 128
 
     def __init__(self, loader: Any) -> None:
         super().__init__(loader)
         self.window: list[tuple[Any, bool]] = []  # each batch, and whether it is the last
-        self.results: list[Any] = []  # of the batches that are still to come
+        self.results: list[Any] = []  # the results of the window's remaining batches
 
     def set_last(self, is_last: bool) -> None:
-        """accelerate cuts what it gathers in the last batch."""
+        """Marks the last batch, in which Accelerate truncates the tensors that it gathers."""
         if hasattr(self._wrapped, "end_of_dataloader"):
             self._wrapped.end_of_dataloader = is_last
 

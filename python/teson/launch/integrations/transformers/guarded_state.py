@@ -1,7 +1,8 @@
 """Gives all workers what a callback has changed under `if state.is_world_process_zero`.
 
-Events such as `on_step_end` run everywhere, but their guards are true only on the leader. The
-others need a setting that it changes there, and its successor needs its counters and histories.
+Events such as `on_step_end` run on every worker, but such a *guard* is true only on the leader. The
+other workers need any setting that the leader changes under the guard, and the next leader needs
+the callback's counters and histories.
 """
 
 from __future__ import annotations
@@ -26,29 +27,32 @@ from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.values import leaves_of
 from teson.launch.step.rounds import is_power_of_two
 
-_SENT_BYTES_MAX = 1 << 20  # in one event, which may come in every step
+_SENT_BYTES_MAX = 1 << 20  # This limit is for one event, which may occur in every step.
 _COMPARED_ENTRIES_MAX = 1 << 14  # Longer containers are read in events 1, 2, 4 and so on.
-_UNSENT = ("unsent",)  # in the place of a packed value
+_UNSENT = ("unsent",)  # This marker takes the place of a packed value that is not sent.
 _NOWHERE = (None,), None  # an address that no census has
 
-Address = tuple[Path, Hashable]  # a holder and its key
-Change = tuple[Address, Packed, Optional[str]]  # with its name, if the script's code may need it
+Address = tuple[Path, Hashable]  # a holder's path, and a key in that holder
+# A change has a name for warnings if the script's code may need the change.
+Change = tuple[Address, Packed, Optional[str]]
 
 
 class GuardedState:
-    """Follows the changes from an event's first guard to its end."""
+    """Tracks a callback's changes from an event's first guard to the event's end."""
 
     def __init__(self) -> None:
-        self._census: Census  # only during an event, since a script may pickle its trainer
+        # `_census` exists only during an event, since a script may pickle its trainer.
+        self._census: Census
         self._is_watching = False
-        self._events = 0  # that have had a guard
-        self._objects: set[Address] = set()  # made under a guard and not data, as an open file
+        self._events = 0  # the number of events that have had a guard
+        # `_objects` has the values that a guard made and that cannot be sent, such as open files.
+        self._objects: set[Address] = set()
         self._named: set[str] = set()
         self.stale: set[str] = set()  # the names of the leader's changes that this worker lacks
 
     @contextlib.contextmanager
     def event(self) -> Iterator[None]:
-        """Surrounds an event and the round that follows it."""
+        """Surrounds an event, and the round in which the leader then sends its changes."""
         runner = current.runner()
         self._census = runner.script.surroundings.census
         self._is_watching = False
@@ -60,7 +64,7 @@ class GuardedState:
         del self._census
 
     def on_guard(self) -> None:
-        """All workers have run the same code up to the first guard, and may differ from here."""
+        """Records the state at an event's first guard, after which the workers may diverge."""
         if self._is_watching:
             return
         self._is_watching = True
@@ -77,7 +81,7 @@ class GuardedState:
         return list(dict.fromkeys(changed + self._census.changed_inside(_COMPARED_ENTRIES_MAX)))
 
     def offer(self) -> tuple[list[Change], list[Address]] | tuple[()]:
-        """On the leader: returns the arguments for the others' `take`, if anything has changed."""
+        """On the leader, returns the arguments for the other workers' `take`, or () if none."""
         if not self._is_watching:
             return ()
         packer = Packer(self._census, _SENT_BYTES_MAX)
@@ -91,10 +95,10 @@ class GuardedState:
         own_name = name if holder.is_scripts_own() else None
         if leaves_of(address):  # No other worker can follow a path with objects as keys.
             return _NOWHERE, _UNSENT, own_name
-        # Such a flag may say that the leader has set up what its successor lacks.
+        # A flag may say that the leader has set up an object that the next leader lacks.
         if type(value) is bool and (holder.is_namespace or _is_in_callback(holder)):
             return address, _UNSENT, own_name
-        # A thread may take its work from this container, and would then do it on every worker.
+        # A thread may use this container as a queue, and would then do its work on every worker.
         if not holder.has_attributes and holder.owner().is_namespace and runs_in_threads():
             return address, _UNSENT, own_name
         place = holder, key
@@ -105,10 +109,12 @@ class GuardedState:
         return address, packer.packed.get(place, _UNSENT), None if is_harmless else name
 
     def take(self, changes: list[Change], objects: list[Address]) -> None:
-        """Makes the leader's changes that this worker has not made itself, or notes their lack.
+        """Applies the leader's changes that this worker lacks, or records that they are missing.
 
-        If it lacks one of the leader's `objects`, other data may say that this exists."""
-        # A worker that has met no guard has an older record, or none to tell its own changes by.
+        `objects` are the leader's values that cannot be sent. If this worker lacks such an object,
+        related changes are not applied either, since they may claim that the object exists."""
+        # A worker that has met no guard has only an older record, or no record from which to tell
+        # its own changes.
         has_record = bool(self._census.holders)
         if not has_record:
             self._census.update()
@@ -143,7 +149,10 @@ class GuardedState:
                     yield holder.scope()
 
     def _miss(self, name: str, is_urgent: bool) -> None:
-        """A callback's own data matters once this worker leads. A microbatch may read any other."""
+        """Reports a change that this worker lacks: at once if `is_urgent`, or else as `stale`.
+
+        A callback's own data matters only once this worker leads, but a microbatch may read any
+        other data."""
         if not is_urgent:
             self.stale.add(name)
         elif name not in self._named:
@@ -157,12 +166,12 @@ class GuardedState:
 def _may_take(holder: Holder, key: Hashable, incomplete: set[Holder | None]) -> bool:
     if type(holder) is Elements and key != WHOLE and holder.get(key) is MISSING:
         return False  # This worker's list is shorter.
-    # Any callback may use what lies outside them all.
+    # Any callback may use a value that lies outside all callbacks.
     return holder.scope() not in incomplete if _is_in_callback(holder) else not incomplete
 
 
 def _name_of(holder: Holder, key: Hashable) -> str:
-    """Returns the variable or attribute, since a container may get an entry in every step."""
+    """Names the enclosing variable or attribute, since a container may grow in every step."""
     while not holder.has_attributes and holder.parent:
         key = holder.key
         holder = holder.parent

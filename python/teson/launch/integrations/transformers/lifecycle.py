@@ -1,4 +1,4 @@
-"""How a Trainer is set up, begins and ends its training, and writes its checkpoints."""
+"""Adapts a Trainer's construction, the start and end of its training, and its checkpoints."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _check_optim(name: str) -> None:
 
 
 class LifecycleMixin(MixinBase):  # type: ignore[misc]
-    """Stands right before Trainer in the MRO, so that subclasses reach it through super()."""
+    """Comes directly before Trainer in the MRO, where a subclass's `super()` calls arrive."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         runner = current.runner()
@@ -63,7 +63,7 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
     ) -> Any:
         """Joins the job and trains, from the saved step if there is one.
 
-        All workers must call it, and all return the leader's TrainOutput."""
+        All workers must call this method, and all workers return the leader's TrainOutput."""
         from transformers.trainer_utils import TrainOutput
 
         runner = current.runner()
@@ -77,7 +77,7 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
         JobCallbackHandler.adopt(self.callback_handler)
         keep_master_weights(self.args, self.model)
 
-        # A resume compares these settings. Strings are left out, since they may hold the time.
+        # A resume compares these settings. Strings are left out, since a string may hold the time.
         for name, value in vars(self.args).items():
             if isinstance(value, (int, float, enum.Enum)) and not name.startswith("_"):
                 settings.current[f"the Trainer's {name}"] = str(value)
@@ -88,7 +88,7 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
         settle_batch(self)
         run.place = runner.script.position.place()
 
-        # As a loop of one iteration, a finished training is skipped by a restart.
+        # The training is a loop of one iteration, so that a restart skips a finished training.
         for _ in runner.script.loop([None], LoopScope("Trainer.train()", None), only_encloses=True):
             run.begin()
             resume = None if run.saved else starting_point(self.args, resume_from_checkpoint)
@@ -96,7 +96,7 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
             run.steps.close()
         run.end()
 
-        # A worker that enters in a later training has skipped this one.
+        # A worker that restarts in a later training has skipped this training, and has no output.
         own = output and tuple(output), run.history()
         values, state = runner.from_leader(own, name="Trainer.train()")
         self.state.__dict__.update(state)
@@ -124,11 +124,12 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
         return self._teson.staging or super()._get_output_dir(trial)
 
     def _save_checkpoint(self, model: object, trial: object) -> None:
-        """Writes the Trainer's checkpoint atomically, so that a kill cannot leave half of one."""
+        """Writes the Trainer's checkpoint atomically, so that a kill leaves no partial files."""
         from transformers.trainer_utils import rotate_checkpoints
 
         def write(staging: str) -> None:
-            # It would look for the best checkpoint, and push this one, in the staging folder.
+            # The Trainer would look for the best checkpoint in the staging folder, and push from
+            # there.
             best_model = state.best_model_checkpoint
             push = self.args.push_to_hub
             self._teson.staging = staging
@@ -156,7 +157,7 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         """Leaves out a sharded optimizer's state, which Tesón's checkpoints have in any case.
 
-        torch.save would gather all of it on one worker."""
+        `torch.save` would gather the whole state on one worker."""
         if not current.runner().sharding:
             super()._save_optimizer_and_scheduler(output_dir)
 

@@ -11,7 +11,9 @@ from teson.launch.state.values import map_leaves, on_host
 
 
 class _MirroredLoss(torch.Tensor):
-    """A loss on a GPU, with a copy in host memory. Operators on it return ordinary tensors."""
+    """A loss on a GPU, with a copy in host memory for `torch.isnan` and `torch.isinf`.
+
+    Operators on this class return ordinary tensors."""
 
     original: torch.Tensor
     mirror: torch.Tensor

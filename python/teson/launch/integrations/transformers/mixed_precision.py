@@ -1,8 +1,9 @@
-"""Gives a Trainer that has asked for FSDP or DeepSpeed their bf16 activations, on every layout.
+"""Gives bf16 activations to a Trainer that has asked for FSDP or DeepSpeed, with any sharding.
 
-Under autocast alone, embeddings are in fp32, and so is the residual stream that checkpoints save.
-Like FSDP, this module rounds the stream where it enters a block. The embeddings themselves must
-stay in fp32, since a model may write other parameters into them, such as a soft prompt.
+Under autocast alone, embeddings are in fp32, and so is the residual stream that activation
+checkpointing saves. Like FSDP, this module rounds the stream where the stream enters a block. The
+embeddings themselves must stay in fp32, since a model may write other parameters into the
+embeddings, such as a soft prompt.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _CALL = "transformers.modeling_layers:GradientCheckpointingLayer.__call__"
 
 @contextmanager
 def bf16_activations(args: Any) -> Iterator[None]:
-    """Surrounds an item of a Trainer with these arguments."""
+    """Rounds each transformer block's input within the `with` block, if `args` ask for that."""
     is_asked = getattr(args, "_teson_translated", False) and args.bf16 and not args.torch_compile
     if not (is_asked and current.runner().script.version >= Version.ROUNDED_EMBEDDINGS):
         yield

@@ -1,4 +1,4 @@
-"""Gives all workers one `output_dir`, also if the script names it after the time."""
+"""Gives all workers the same `output_dir`, even if the script puts a timestamp in the name."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def _pattern(folder: str) -> str:
 def agree_on_output_dir(args: Any) -> None:
     """Points `args.output_dir` at the folder that the run's first worker has named.
 
-    A resume may choose another folder, if the name differs in more than its numbers. A temporary
-    folder stays the worker's own."""
+    A resume may choose another folder, if the name differs in more than its numbers. Each worker
+    keeps its own temporary folder."""
     process.worker().end_listeners.add(_remove_links)
     own = os.fspath(args.output_dir)
     key = key_of("output_dir")
@@ -33,9 +33,9 @@ def agree_on_output_dir(args: Any) -> None:
 
 
 def follow_output_dir(args: Any, folder: str) -> None:
-    """Adopts another worker's `folder`, if it exists and its name differs only in numbers.
+    """Adopts another worker's `folder`, if the folder exists and its name differs only in numbers.
 
-    This serves hosts that share `output_dir`, but not the run's folder."""
+    Hosts that share `output_dir`, but not the run's folder, need this function."""
     if _pattern(folder) == _pattern(os.fspath(args.output_dir)) and os.path.isdir(folder):
         _redirect(args, folder)
 
@@ -43,7 +43,8 @@ def follow_output_dir(args: Any, folder: str) -> None:
 def _redirect(args: Any, folder: str) -> None:
     """Sets `args.output_dir` to `folder`.
 
-    The script may still use its own name for the folder, so that is a link until the run ends."""
+    The script may still use its own name for the folder, so that name is a symlink until the run
+    ends."""
     own = pathlib.Path(args.output_dir).absolute()
     worker = process.worker()
     if own == pathlib.Path(folder).absolute() or worker.replayed_step:
@@ -58,7 +59,7 @@ def _redirect(args: Any, folder: str) -> None:
         aside.mkdir(parents=True)
         if own.is_dir() and not own.is_symlink():
             if any(each.stat().st_mtime < worker.started for each in (own, *own.rglob("*"))):
-                return  # It has files from before this worker started.
+                return  # The folder has files from before this worker started.
             shutil.move(own, aside / "files")
         (aside / "link").symlink_to(own)
         own.symlink_to(os.path.abspath(folder))

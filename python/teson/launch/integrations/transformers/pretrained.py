@@ -1,4 +1,7 @@
-"""Patches `save_pretrained` and `from_pretrained`. The script may not have imported torch yet."""
+"""Patches `save_pretrained`, `push_to_hub` and `from_pretrained` for several workers.
+
+This module may be imported before the script has imported torch.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from teson.launch.runtime import process
 
 
 def adapt_models(is_sharded: bool) -> None:
-    """Lets only the leader save a model, and loads a sharded one a tensor at a time."""
+    """Lets only the leader save a model, and loads a sharded model one tensor at a time."""
     module = "transformers.modeling_utils"
     save_on_leader(PRETRAINED, f"{module}:PreTrainedModel")
     if is_sharded:
@@ -40,7 +43,7 @@ def _push_once(push: Original, /, *arguments: object, **keywords: object) -> obj
 def _save_once(
     save: Original, self: object, save_directory: FilePath, *others: object, **keywords: object
 ) -> object:
-    """Wraps a `save_pretrained`. Once the script has joined, it runs on the leader, atomically."""
+    """Wraps a `save_pretrained`. Once the script has joined, only the leader saves, atomically."""
     from teson.launch import current
     from teson.launch.integrations import files
 
@@ -50,13 +53,14 @@ def _save_once(
     if not current.has_joined():
         is_replay = process.current and process.current.replayed_step
         return None if is_replay else write(save_directory)
-    if keywords.get("push_to_hub"):  # The folder's name is the repository's.
+    # The repository is named after the folder, so the save cannot use a staging folder.
+    if keywords.get("push_to_hub"):
         return files.on_leader(lambda: write(save_directory))
     return files.on_leader(lambda: files.write_atomically(save_directory, write))
 
 
 def _load_on_own_device(load: Original, /, *arguments: object, **keywords: object) -> object:
-    """Wraps `from_pretrained`, whose "auto" would offload a model that fits only in shards."""
+    """Wraps `from_pretrained`, where `device_map="auto"` would offload a large model."""
     from teson.launch import current
 
     if keywords.get("device_map") == "auto":

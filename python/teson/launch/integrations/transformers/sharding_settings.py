@@ -14,7 +14,7 @@ from teson.launch import Refusal, Unsupported
 from teson.launch.compat import ARGUMENTS
 from teson.launch.runtime import process
 
-# DeepSpeed's keys that set an argument of the Trainer, unless they are "auto".
+# These DeepSpeed keys set an argument of the Trainer, unless their value is "auto".
 _ARGUMENTS = {
     "train_micro_batch_size_per_gpu": "per_device_train_batch_size",
     "gradient_accumulation_steps": "gradient_accumulation_steps",
@@ -25,7 +25,7 @@ _ARGUMENTS = {
     "optimizer.params.eps": "adam_epsilon",
     "optimizer.params.weight_decay": "weight_decay",
 }
-# Those that change only speed, memory, logging or the loss scale.
+# DeepSpeed keys with these prefixes change only speed, memory, logging or the loss scale.
 _NEUTRAL = tuple(
     "zero_ fp16. steps_per_print wall_clock_breakdown dump_state activation_checkpointing. aio. "
     "flops_profiler. comms_logger. checkpoint. communication_data_type data_types.".split()
@@ -47,7 +47,7 @@ def adapt() -> None:
 
 
 def keep_master_weights(args: Any, model: torch.nn.Module) -> None:
-    """In mixed precision, DeepSpeed and accelerate's FSDP update fp32 copies of the weights."""
+    """Upcasts trainable weights to fp32 in mixed precision, as DeepSpeed and FSDP do."""
     if getattr(args, "_teson_translated", False) and (args.bf16 or args.fp16):
         for parameter in model.parameters():
             if parameter.requires_grad and parameter.element_size() == 2:

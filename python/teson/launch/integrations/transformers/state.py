@@ -1,4 +1,7 @@
-"""What a Trainer carries from step to step, besides its model, optimizer and scheduler."""
+"""Saves and restores a Trainer's state: its position in the data, attributes and callbacks.
+
+The model, optimizer and scheduler are registered with the job as separate kept objects.
+"""
 
 from __future__ import annotations
 
@@ -43,31 +46,32 @@ class DeferredCall(NamedTuple):
     """A call of a trainer's method within an item, which all workers make after the round."""
 
     path: tuple[str]  # the method's name
-    operation: str  # "call"; earlier releases have stored others too
+    operation: str  # This field is always "call", except in checkpoints of earlier releases.
     operand: object
 
 
 class TrainerRun(UncomparedState):
-    """Tesón's state for one trainer, which has it as `_teson`."""
+    """Tesón's state for one trainer, which is stored in `trainer._teson`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._names: list[str] = []  # under which the job keeps the trainer's objects
-        self.saved: Any = None  # what this worker will load when it has reached its place
+        self._names: list[str] = []  # the names under which the job keeps the trainer's objects
+        self.saved: Any = None  # the state that this worker will load at the saved position
         self.steps: Any = None  # the job's loop, which advances once for each optimizer step
-        self.place: tuple[int, ...] = ()  # of the running `train()` in the script's loops
-        self.epoch = self.batches = 0  # before the running step
-        self.accumulation_steps = 0  # with which the training has begun
+        self.place: tuple[int, ...] = ()  # the running `train()`'s position in the script's loops
+        self.epoch = self.batches = 0  # the position in the data before the running step
+        self.accumulation_steps = 0  # the value with which the training began
         self.epoch_random: randomness.State = ()
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
         self._dataset: SeededDataset | None = None
         self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
-        self.counters: list[dict[str, int]] = []  # of TRL, as each microbatch is to see them
+        self.counters: list[dict[str, int]] = []  # the values of TRL's counters for each microbatch
         self.flops_per_token: int | None = None
-        self._sizes: list[int] = []  # of the kept tensors, when that was counted
+        self._sizes: list[int] = []  # the kept tensors' sizes, for which `flops_per_token` holds
         self.losses = collections.deque[torch.Tensor]()
-        # Of an item, an evaluation and a checkpoint, while there is one.
+        # The following fields are used only during an item (`calls`, `logs`), an evaluation
+        # (`windows`, `preprocess`) or a save (`staging`).
         self.calls: list[DeferredCall] | None = None
         self.logs: list[dict[str, Any]] = []
         self.windows: EvaluationWindows | None = None
@@ -89,8 +93,8 @@ class TrainerRun(UncomparedState):
             if isinstance(value, _TRAINABLE):
                 names.setdefault(value, name)
 
-        # Containers may hold more, such as losses by task. Most only wrap the model, and so need
-        # no name.
+        # Containers may hold more modules, such as a loss for each task. Most such modules only
+        # wrap the model, and so need no name.
         known = {tensor for each in names for tensor in tensors_of(each).values()}
         roots = (Variable(*pair) for pair in variables.items() if pair[0] not in NOT_STATE)
         for path, value, *_ in walk(roots, _VARIABLES_MAX, lambda _: False, enters_code=False):
@@ -113,7 +117,7 @@ class TrainerRun(UncomparedState):
         trainer = self._trainer
         if _NAME in self._names:
             return
-        self.keep_modules()  # model_init and callbacks may have made some by now
+        self.keep_modules()  # `model_init` and callbacks may have made more modules by now.
         self.accumulation_steps = trainer.args.gradient_accumulation_steps
         # A later training's data may depend on an earlier training, which a restart skips.
         if self.saved or current.runner().workers.step == 0:
@@ -146,16 +150,18 @@ class TrainerRun(UncomparedState):
         self._dataset = seeded_dataset(loader)
         if self.saved:
             is_reread = self.saved.get("data_has_state")
-            if self._dataset is not None:  # A callback may have chosen other samples.
+            if self._dataset is not None:  # A callback may have changed the data set's samples.
                 surroundings.load_within(self._dataset._teson_parts()[0])
-                # A collator that changes itself is reread, and persistent workers keep their copy.
+                # A stateful collator gets its state by rereading. Persistent workers keep their own
+                # copy of the collator.
                 if not (is_reread or self._trainer.args.dataloader_persistent_workers):
                     surroundings.load_within(self._trainer.data_collator)
             if self._dataset is not None and is_reread:
                 self._dataset.has_state.fill_(1)
                 loader = RereadLoader(loader, None)
             elif not isinstance(loader, (torch.utils.data.DataLoader, RereadLoader)):
-                loader = RereadLoader(loader, None)  # accelerate would skip in what it wraps
+                # Accelerate's `skip_first_batches` would bypass the loader's wrapper.
+                loader = RereadLoader(loader, None)
             if self.saved.get("sources"):
                 sources.restore([], self.saved["sources"])
             randomness.set_state(self.saved["epoch_random"])
@@ -172,7 +178,7 @@ class TrainerRun(UncomparedState):
         next(self.steps)
 
     def note_model_size(self) -> None:
-        """Ends a step's round: `flops_per_token` is counted anew if the model has changed."""
+        """Resets `flops_per_token` after a step's round, if the model's size has changed."""
         sizes = list(map(torch.numel, current.runner().registry.index_of_round().names))
         if sizes != self._sizes:
             self._sizes = sizes

@@ -1,8 +1,8 @@
-"""Puts transformers.Trainer and its subclasses on the job, without a change to the script.
+"""Runs transformers.Trainer and its subclasses on the job, without a change to the script.
 
-Each trainer believes that it is alone. Its class is replaced by one with DistributedStepMixin
-before all others, so that a subclass's `training_step` runs within an item, and with LifecycleMixin
-right before Trainer.
+Each trainer sees a world size of 1. The trainer's class is replaced by a subclass with two mixins.
+DistributedStepMixin precedes the script's class in the MRO, so that the script's `training_step`
+runs within an item. LifecycleMixin comes directly before Trainer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .trainer import DistributedStepMixin
 
 
 def adapt() -> None:
-    """Makes every Trainer that the script constructs an instance of such a class."""
+    """Patches Trainer, so that every trainer that the script constructs gets the mixins."""
     from transformers.trainer import Trainer
 
     inner = type("Trainer", (LifecycleMixin, Trainer), {})
@@ -30,7 +30,8 @@ def adapt() -> None:
             return cls
         TRAINER.check()
         ACCELERATE.check()
-        if not hasattr(Trainer, "get_resumed_dataloader"):  # before 5.25
+        # transformers before 5.25 lacks this method.
+        if not hasattr(Trainer, "get_resumed_dataloader"):
             TRAINER.wrap("transformers.trainer:skip_first_batches")(skip_batches)
         own_class = [] if cls is Trainer else [cls]
         bases = (*trl.mixins_for(cls), DistributedStepMixin, *own_class, inner)

@@ -1,4 +1,4 @@
-"""Runs transformers' tracker callbacks on the leader, and in the same run under a new leader."""
+"""Runs transformers' experiment trackers on the leader. A new leader continues the same run."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ if TYPE_CHECKING:
     from transformers import TrainerControl, TrainingArguments
 
 _TIMINGS = ("_runtime", "_per_second", "_time")
-_WANDB_STEP = re.compile(rb"train/global_step\x82\x01.(\d+)")  # in a protobuf HistoryItem
+# This pattern matches the step in W&B's protobuf HistoryItem.
+_WANDB_STEP = re.compile(rb"train/global_step\x82\x01.(\d+)")
 _numbers = itertools.count()
 
-# By callback: the variable that makes it resume a run, and where it has the run's identity.
+# Each callback has an environment variable that resumes a run, and a getter for the run's ID.
 _RUNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "WandbCallback": ("WANDB_RUN_ID", lambda tracker: tracker._wandb.run.id),
     "MLflowCallback": ("MLFLOW_RUN_ID", lambda tracker: tracker._ml_flow.active_run().info.run_id),
@@ -30,7 +31,7 @@ _RUNS: dict[str, tuple[str, Callable[[Any], str]]] = {
 
 
 def is_tracker(callback: object) -> bool:
-    """Whether it is one of transformers' callbacks for `report_to`, or derives from one."""
+    """Whether `callback` is one of transformers' callbacks for `report_to`, or derives from one."""
     return any(
         cls.__module__.startswith("transformers.integrations") for cls in type(callback).__mro__
     )
@@ -44,21 +45,21 @@ def _last_written_step(run: Any) -> int:
 
 
 class Trackers:
-    """The experiment trackers of one trainer, and the identities of their runs."""
+    """The experiment trackers of one trainer, and the IDs of the trackers' runs."""
 
     def __init__(self) -> None:
         self._folder = pathlib.Path(process.worker().settings["run_dir"], "trackers")
         self._number = next(_numbers)
-        self.runs: dict[str, str] = {}  # identities, by callback
+        self.runs: dict[str, str] = {}  # the runs' IDs, by the callback's class name
         self._begun: list[Any] = []
-        self._wandb: Any = None  # the callback, if it continues an offline run
+        self._wandb: Any = None  # the WandbCallback, if it continues an offline run
         self._wandb_step = self._wandb_lines = 0
         self._lines: set[str] | None = None
 
     def begin(self, tracker: Any, on_train_begin: Callable[[], object]) -> None:
-        """Calls a tracker's `on_train_begin`, such that it continues its earlier run if it has one.
+        """Calls a tracker's `on_train_begin`, so that the tracker continues any earlier run.
 
-        It does nothing if this process has begun the tracker before."""
+        The call is skipped if this process has begun the tracker before."""
         if any(tracker is each for each in self._begun):
             return
         self._begun.append(tracker)
@@ -68,7 +69,7 @@ class Trackers:
             return
 
         variable, identity_of = _RUNS[name]
-        # The file outlives a loss of all workers before the first checkpoint.
+        # The file preserves the ID even if all workers die before the first checkpoint.
         note = self._folder / f"{self._number}-{name}"
         identity = self.runs.get(name)
         if not identity and note.exists():
@@ -84,7 +85,8 @@ class Trackers:
             if each in environment:
                 os.environ[each] = environment[each]
 
-        with contextlib.suppress(AttributeError):  # It is switched off, and has no run.
+        # A disabled tracker has no run, and only W&B's callback has `_wandb`.
+        with contextlib.suppress(AttributeError):
             self.runs[name] = str(identity_of(tracker))
             with replacing(note) as file:
                 file.write(self.runs[name].encode())
@@ -95,8 +97,8 @@ class Trackers:
     def fill_gap(self, args: TrainingArguments, state: Any, control: TrainerControl) -> Any:
         """Logs the lines of the Trainer's history that an offline W&B run lacks.
 
-        Offline, W&B loses its last block when it is killed. Returns its callback if it continues
-        such a run, and None otherwise."""
+        Offline, W&B loses its last block of records when the process is killed. Returns the
+        WandbCallback if the callback continues an offline run, and None otherwise."""
         unseen = state.log_history[self._wandb_lines :] if self._wandb else ()
         for line in unseen:
             if line["step"] > self._wandb_step:

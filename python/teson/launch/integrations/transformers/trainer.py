@@ -20,7 +20,8 @@ from .losses import mirrored
 from .mixed_precision import bf16_activations
 from .state import DeferredCall, TrainerRun
 
-_JOINING = "the job's state"  # in the place of a checkpoint to resume from
+# A restarted worker passes this marker as the Trainer's `resume_from_checkpoint`.
+_JOINING = "the job's state"
 
 
 def _on_leader(name: str) -> Callable[..., Any]:
@@ -32,7 +33,9 @@ def _on_leader(name: str) -> Callable[..., Any]:
 
 
 def _after_items(name: str, *keys: str) -> Callable[..., Any]:
-    """For a method that tallies the `keys` of a dict: all workers call it, in the items' order."""
+    """Returns an override for a method that tallies the `keys` of a dict.
+
+    A call within an item is deferred. After the round, all workers make the calls in item order."""
 
     def method(self: Any, values: dict[str, Any]) -> None:
         if self._teson.calls is not None:
@@ -45,8 +48,9 @@ def _after_items(name: str, *keys: str) -> Callable[..., Any]:
 
 
 class DistributedStepMixin(MixinBase):  # type: ignore[misc]
-    """Makes the microbatches of gradient accumulation the items of a step. Mixins for other
-    libraries' trainers override the members that begin with `_teson_`."""
+    """Makes the microbatches of gradient accumulation the items of a step.
+
+    Mixins for other libraries' trainers override the members that begin with `_teson_`."""
 
     preprocess_logits_for_metrics: Any
 
@@ -55,7 +59,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
     save_state = _on_leader("save_state")
     create_model_card = _on_leader("create_model_card")
     push_to_hub = _on_leader("push_to_hub")
-    # Of sentence-transformers and axolotl. If one is renamed, it is a side effect like any other.
+    # sentence-transformers and axolotl define these methods. If a library renames its method, the
+    # method's changes are handled like any other side effect.
     track_loss_components = _after_items("track_loss_components")
     _accumulate_token_counts = _after_items("_accumulate_token_counts", "labels", "input_ids")
 
@@ -84,7 +89,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
 
     def get_train_dataloader(self, *arguments: object, **keywords: object) -> Any:
-        """Some trainers skip batches by making a new loader, once the epoch has begun."""
+        """Also seeds a loader that a subclass makes in mid-epoch to skip batches on a resume."""
         run = self._teson
         loader = super().get_train_dataloader(*arguments, **keywords)
         if run.saved and (arguments or keywords):
@@ -105,11 +110,12 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         *others: object,
         **keywords: object,
     ) -> Any:
-        """Begins the step before a subclass sees its batches, since it may use the model then."""
+        """Begins the step before a subclass, which may use the model, sees the batches."""
         run = self._teson
         if run.lookahead is None or run.lookahead.source is not epoch_iterator:
             run.lookahead = Lookahead(epoch_iterator)
-        is_format_1 = run.saved and "sources" not in run.saved  # It has the subclass's batches.
+        # A checkpoint of format 1 has the digest of the batches that the subclass returns.
+        is_format_1 = run.saved and "sources" not in run.saved
         raw = [] if is_format_1 else run.lookahead.peek(num_batches)
         taken = run.lookahead.taken
         if raw:
@@ -124,7 +130,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
     def training_step(
         self, model: torch.nn.Module, inputs: object, *others: object, **keywords: object
     ) -> Any:
-        """A step's first call computes all its microbatches. The others hand out their losses."""
+        """Returns one microbatch's loss. A step's first call computes all the microbatches."""
         runner = current.runner()
         run = self._teson
         step = super().training_step
@@ -138,7 +144,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             model.train()
             if callable(getattr(self.optimizer, "train", None)):
                 self.optimizer.train()
-            with bf16_activations(self.args):  # Rollouts are scored as they will be trained on.
+            with bf16_activations(self.args):  # Rollouts are scored with the precision of training.
                 batches = self._teson_prepare_step(run.microbatches)
             run.microbatches = []
             gradient_state = self.accelerator.gradient_state
@@ -156,7 +162,9 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         return run.losses.popleft()
 
     def _teson_check_accumulation(self) -> None:
-        """Trainer counts an epoch's batches in multiples of its present accumulation steps."""
+        """Refuses or warns if `gradient_accumulation_steps` has changed during training.
+
+        Trainer counts an epoch's batches in multiples of the present value."""
         run = self._teson
         present = self.args.gradient_accumulation_steps
         if present == run.accumulation_steps:
@@ -175,7 +183,9 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         )
 
     def floating_point_ops(self, inputs: Any) -> Any:
-        """Trainer walks the model for each microbatch, and here it sees those of all workers."""
+        """Caches the FLOPs per token, since Trainer walks the model for each microbatch.
+
+        Each worker makes this call for the microbatches of all workers."""
         count = super().floating_point_ops
         run = self._teson
         name = getattr(self.model, "main_input_name", "input_ids")
@@ -233,17 +243,18 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         runner = current.runner()
         if not runner.is_local:
             runner.script.join()  # The seeds depend on the run's version.
-        # An evaluation that only one worker makes must not shift the count of the others.
+        # An evaluation on only one worker must not shift the numbering of the shared evaluations.
         seed_batches(dataloader, self.state.global_step, key_of(("evaluation", runner.is_local)))
         if (dataset := seeded_dataset(dataloader)) is not None and dataset.has_state:
-            # Persistent workers would remember evaluations that a restarted worker's have not seen.
+            # Persistent DataLoader workers would keep state from evaluations that a restart skips.
             getattr(dataloader, "base_dataloader", dataloader)._iterator = None
-        if self.args.batch_eval_metrics:  # Its logits are too large to collect.
+        if self.args.batch_eval_metrics:  # With this option, the logits are too large to collect.
             return super().evaluation_loop(dataloader, *others, **keywords)
         outer = run.windows, run.preprocess
         run.windows = EvaluationWindows(dataloader)
         run.preprocess = self.preprocess_logits_for_metrics
-        self.preprocess_logits_for_metrics = None  # It shrinks the logits before they travel.
+        # `predict` calls the function instead, to shrink the logits before they are sent.
+        self.preprocess_logits_for_metrics = None
         try:
             return super().evaluation_loop(run.windows, *others, **keywords)
         finally:
@@ -268,7 +279,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             return loss, logits, labels
 
         if not windows.results:
-            # The census looks during the round, and must find the trainer as the script made it.
+            # The census runs during the round, and must find the trainer as the script made it.
             self.preprocess_logits_for_metrics = run.preprocess
             windows.results = self._teson_divide(
                 RoundKind.map, predict, [batch for batch, _ in windows.window]

@@ -1,4 +1,4 @@
-"""Adapters for other libraries, one module each. Only this package patches a library."""
+"""Adapts other libraries to `teson launch`, with one module for each library."""
 
 from typing import TYPE_CHECKING, Any
 

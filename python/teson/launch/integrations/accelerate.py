@@ -1,7 +1,7 @@
-"""What `teson launch` changes in Accelerate, for the loops that scripts write with it.
+"""Adapts Accelerate to `teson launch`, for scripts that write their own loop with Accelerate.
 
-Each worker's Accelerator believes that it is the only process. ranks.py adapts its guards, and
-data/accelerators.py counts its microbatches.
+Each worker's Accelerator sees a world size of 1. ranks.py adapts the Accelerator's main-process
+guards, and data/accelerators.py counts its microbatches.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from . import trackers
 
 
 def adapt() -> None:
-    """Patches Accelerator. It runs at the end of that module's import."""
+    """Patches Accelerator, at the end of the import of `accelerate.accelerator`."""
     wrappers: dict[str, Original] = {
         "__init__": _initialize,
         "prepare_data_loader": _prepare_loader,
@@ -48,7 +48,7 @@ def _initialize(original: Original, accelerator: Any, *others: object, **keyword
 def _prepare_loader(
     original: Original, accelerator: Any, *others: object, **keywords: object
 ) -> object:
-    """A prepared loader counts its epochs, and passes that number to its sampler and data set."""
+    """Adds a prepared loader's epoch counter, which seeds its sampler, to the loader's journal."""
     loader = original(accelerator, *others, **keywords)
     base: Any = getattr(loader, "base_dataloader", loader)
     journal = journal_of(base)
@@ -60,7 +60,7 @@ def _prepare_loader(
 def _prepare_optimizer(
     original: Original, accelerator: Any, *others: object, **keywords: object
 ) -> object:
-    """A GradScaler starts in its first `scale`, which a worker without a microbatch never calls."""
+    """Initializes the GradScaler, since a worker without a microbatch never calls `scale`."""
     if accelerator.scaler:
         accelerator.scaler.scale(torch.zeros((), device=accelerator.device))
     return original(accelerator, *others, **keywords)
@@ -74,7 +74,7 @@ def _init_trackers(
     *others: object,
     **keywords: object,
 ) -> None:
-    """Opens the trackers on all workers, since any may lead later. Only the main process logs."""
+    """Opens the trackers on all workers, since any worker may lead. Only the main process logs."""
     with turns.going_first(per_host=False), trackers.opening_everywhere():
         original(accelerator, project_name, None, *others, **keywords)
     for tracker in accelerator.trackers if config is not None else ():
@@ -91,7 +91,7 @@ def _save_state(
     """Saves on the main process. With automatic names, the other workers get None."""
     project = accelerator.project_configuration
     if project.automatic_checkpoint_naming:
-        # An earlier leader may have saved some, and Accelerate refuses to overwrite one.
+        # An earlier leader may have saved checkpoints, and Accelerate refuses to overwrite them.
         names = " ".join(map(os.path.basename, Path(project.project_dir).glob("checkpoints/*")))
         following = (int(number) + 1 for number in re.findall(r"checkpoint_(\d+)", names))
         project.iteration = max([project.iteration, *following])

@@ -1,8 +1,8 @@
-"""What `teson launch` changes in torch.compile.
+"""Adapts `torch.compile` to `teson launch`.
 
-A graph with many parameters is compiled in segments, as under DDP, so that gradients travel while
-the backward pass goes on. Under --shards, each segment gathers only its own weights. The segments
-depend on the graph alone, so every layout runs the same kernels.
+A graph with many parameters is compiled in segments, as under DDP, so that communication overlaps
+with the backward pass. Under --shards, each segment gathers only its own weights. The segments
+depend on the graph alone, so the kernels are the same for any number of replicas and shards.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from .equal_segments import ReusingBackend, may_reuse
 
 SEGMENT_ELEMENTS_MIN = 6 << 20  # about DDP's bucket of 25 MiB
 _SEGMENTS_MAX = 64
-# In a graph's code: regions that neither segments nor saved-tensor hooks can cross, and the ways
-# to write through `.data`.
+# These patterns search a graph's code. The first finds regions that neither segments nor
+# saved-tensor hooks can cross, and the second finds writes through `.data`.
 _REGIONS = re.compile(r"_increment_nesting|_enter_dual_level|_enter_inference_mode")
 _UNCOUNTED_WRITES = re.compile(r"_get_data_attr|\.data\b|\bset_\b")
 
@@ -41,7 +41,8 @@ def adapt(is_sharded: bool) -> None:
             inner = functools.partial(_compile_gathering, backend) if is_sharded else backend
             inner_of_segments = ReusingBackend(inner) if may_reuse(backend) else inner
             output.compiler_fn = functools.partial(_compile_in_segments, inner, inner_of_segments)
-            output.compiler_fn.__name__ = getattr(backend, "__name__", "")  # for error messages
+            # Dynamo's error messages use the backend's name.
+            output.compiler_fn.__name__ = getattr(backend, "__name__", "")
         try:
             return original(output, *arguments)
         finally:
@@ -56,14 +57,14 @@ def adapt(is_sharded: bool) -> None:
 
 
 def _never_trace(cls: type) -> None:
-    """Keeps Dynamo out of its methods and their callees, at no cost to other calls."""
+    """Keeps Dynamo out of the methods of `cls` and their callees, at no cost to other calls."""
     for member in vars(cls).values():
         if hasattr(function := getattr(member, "__func__", member), "__code__"):
             never_compile(function)
 
 
 def _trace(original: Any, builder: Any, value: Any) -> Any:
-    """Dynamo cannot trace a sharded tensor, and gets an ordinary one without memory."""
+    """Gives Dynamo an ordinary tensor without memory, since Dynamo cannot trace a ShardedTensor."""
     if type(value) is not ShardedTensor:
         return original(builder, value)
     stand_ins = vars(builder.tx.output).setdefault("teson_stand_ins", {})
@@ -80,13 +81,14 @@ def _trace(original: Any, builder: Any, value: Any) -> Any:
 
 
 def _guard(original: Any, builder: Any, guard: Any, value: Any = None) -> Any:
-    """Without a `value`, a guard describes the tensor that the script has."""
+    """Makes a Dynamo guard check the script's ShardedTensor, and not the stand-in from `_trace`."""
     tensor = value() if isinstance(value, torch.utils.weak.TensorWeakRef) else value
     return original(builder, guard, None if hasattr(tensor, "teson_sharded") else value)
 
 
 def _compile_gathering(backend: Any, graph: Any, examples: Any, **options: Any) -> Any:
-    # A backend may run the graph. It gets no real values, as workers compile at different times.
+    # A backend may run the graph. The examples are zeros, since workers compile at different times
+    # and so cannot gather the real values.
     def with_memory(example: Any) -> Any:
         if not hasattr(example, "teson_sharded"):
             return example
@@ -112,7 +114,7 @@ def _sizes(nodes: Any) -> list[int]:
 
 
 def _segment_elements(graph: torch.fx.Graph) -> int | None:
-    """Returns the size of a graph's segments, or None if it stays whole."""
+    """Returns the parameter elements per segment, or None if the graph stays whole."""
     total = sum(_sizes(graph.nodes))
     keeps_old_bits = current.has_runner() and not current.runner().script.first_workers
     if total <= SEGMENT_ELEMENTS_MIN or keeps_old_bits or not torch._dynamo.config.optimize_ddp:
@@ -121,7 +123,7 @@ def _segment_elements(graph: torch.fx.Graph) -> int | None:
 
 
 def _specialize_floats(original: Any, output: Any) -> None:
-    """Makes the symbolic floats of a graph with several segments constants.
+    """Turns the symbolic floats of a graph with several segments into constants.
 
     AOTAutograd asks for the same, but only after Dynamo has traced the graph twice in vain."""
     from torch._dynamo.symbolic_convert import TensorifyState
@@ -147,7 +149,7 @@ def _compile_in_segments(
         return backend(graph, examples, **options)
 
     class Splitter(DDPOptimizer):
-        def add_param_args(self, bucket: Any, node: Any) -> None:  # Frozen ones count too.
+        def add_param_args(self, bucket: Any, node: Any) -> None:  # Frozen parameters count too.
             bucket.size += sum(_sizes(node.all_input_nodes))
 
     DYNAMO.check()

@@ -1,7 +1,8 @@
-"""Compiles the segments of a graph that are equal, as a model's layers are, only once.
+"""Compiles equal segments of a graph, such as a model's layers, only once.
 
-DDPOptimizer turns AOTAutograd's cache off, and tracing takes most of the time that Inductor's own
-cache leaves. Equal segments get the same kernels in any case, so this changes no bit.
+DDPOptimizer turns AOTAutograd's cache off, and tracing takes most of the time that remains with
+Inductor's own cache. Equal segments get the same kernels in any case, so results stay bitwise
+identical.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ Backend = Callable[..., Callable[..., Any]]
 
 
 def may_reuse(backend: object) -> bool:
-    """Whether it is Inductor, without CUDA graphs, which record the addresses of weights."""
+    """Whether `backend` is Inductor without CUDA graphs, which record the weights' addresses."""
     get_config = getattr(backend, "get_compiler_config", None)
     return get_config is not None and get_config().get("triton.cudagraphs") is False
 
 
 class _CompiledSegment:
-    """DDPOptimizer calls it once with fake tensors, to learn the layout of its results."""
+    """A compiled segment. DDPOptimizer calls it once with fake tensors, for the output layouts."""
 
     def __init__(self, function: Callable[..., Any], eager_layouts: object) -> None:
         self._function = function
         self._eager_layouts = eager_layouts
         self.metadata = torch._guards.TracingContext.get().fw_metadata
-        # DDPOptimizer takes a reused segment to give the layouts of eager mode.
+        # DDPOptimizer assumes that a reused segment gives the layouts of eager mode.
         self.has_eager_layouts: bool | None = None
 
     def __call__(self, *arguments: object) -> Any:
@@ -57,7 +58,7 @@ class ReusingBackend:
             return self._segments[key]
 
         # Backward passes are compiled when they first run, and take their metadata from the end of
-        # this list. That of a reused segment first runs for its last use.
+        # this list. A reused segment's backward pass first runs for the segment's last use.
         context = getattr(torch._guards.TracingContext.get(), "ddp_optimizer_ctx", None)
         if context:
             context.metadata_per_bucket.sort(key=lambda each: each is known.metadata)
@@ -86,7 +87,7 @@ def _describe_input(value: Any) -> Hashable:
 
 
 def _layout(value: Any) -> Hashable:
-    """Sizes and numbers may be symbols. The layout of any other value equals no other."""
+    """Returns a key for a tensor's layout or for a number. Any other value gets a unique key."""
     if type(value) is FakeTensor and value.layout == torch.strided:
         sizes = value.shape, value.stride(), value.storage_offset()
         return value.dtype, value.device, repr(sizes)
@@ -99,7 +100,7 @@ def _layout_of_node(node: Node) -> Any:
 
 
 def _aliases(examples: Sequence[Any]) -> Hashable:
-    """Returns, for each tensor, the index of the first one that has the same memory."""
+    """Returns, for each tensor, the index of the first tensor that has the same memory."""
     tensors = [x for x in examples if type(x) is FakeTensor and x.layout == torch.strided]
     memories = [each.untyped_storage()._cdata for each in tensors]
     return tuple(map(memories.index, memories))

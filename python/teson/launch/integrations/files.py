@@ -1,4 +1,4 @@
-"""Writes a library's files once, and whole."""
+"""Writes a library's files, such as a Trainer's checkpoints, atomically and on one worker."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors(\.index\.json)?")
 def on_leader(function: Callable[[], Any]) -> Any:
     """Calls `function` on the leader, and returns its value on all workers, like Job.once.
 
-    A value that is not data becomes None. A replay leaves the call out."""
+    A value that is not data becomes None. `teson replay` skips the call."""
 
     def call() -> Any:
         value = None if runner.workers.replayed_step else function()
@@ -54,24 +54,24 @@ def linked_into(staging: str, folder: str) -> Iterator[None]:
     for link, file in links.items():
         if link.exists():
             link.unlink()
-        else:  # The trainer has moved it.
+        else:  # The trainer has moved the link.
             file.unlink()
 
 
 def write_atomically(folder: FilePath, write: Callable[[str], object]) -> object:
-    """Lets `write` fill a staging folder, and renames each of its entries into `folder`.
+    """Lets `write` fill a staging folder, and renames each of the folder's entries into `folder`.
 
-    Returns the value of `write`. If that is a list of paths, they name the final files."""
+    Returns the value of `write`. A list of paths is rewritten to name the final files."""
     target = pathlib.Path(folder)
     if _STAGING in target.parts:  # An enclosing call will rename the files.
         return write(str(folder))
     staging = target / _STAGING
-    shutil.rmtree(staging, ignore_errors=True)  # A leader has died here.
+    shutil.rmtree(staging, ignore_errors=True)  # A leader may have died while writing here.
     staging.mkdir(parents=True)
     written = write(str(staging))
     entries = list(staging.iterdir())
 
-    # from_pretrained would prefer the weights of an earlier model that was sharded otherwise.
+    # `from_pretrained` could prefer an earlier model's weights that were split into other files.
     if any(_WEIGHTS.fullmatch(entry.name) for entry in entries):
         for old in target.iterdir():
             if _WEIGHTS.fullmatch(old.name) and not (staging / old.name).exists():
@@ -88,6 +88,6 @@ def write_atomically(folder: FilePath, write: Callable[[str], object]) -> object
         entry.replace(final)
     shutil.rmtree(staging)
 
-    if isinstance(written, (list, tuple)):  # the names of the files
+    if isinstance(written, (list, tuple)):  # A tokenizer returns the paths of its files.
         return type(written)(str(path).replace(f"{os.sep}{_STAGING}", "") for path in written)
     return written

@@ -1,4 +1,4 @@
-"""What `teson launch` changes in the libraries that bring GPU kernels of their own."""
+"""Adapts libraries with GPU kernels of their own, for determinism, sharding and memory use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ def adapt_gpu_libraries() -> None:
         "transformers.modeling_utils": _adapt_models,
     }
     if process.is_deterministic():
-        os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # It ignores torch's switch.
+        # FlashAttention ignores torch's switch for deterministic algorithms.
+        os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
         hooks["triton.runtime.autotuner"] = _adapt_autotuner
     if process.current and process.current.settings["cluster.shards"] > 1:
         hooks["triton.runtime.jit"] = _adapt_launches
@@ -38,7 +39,7 @@ def _adapt_models(modeling_utils: ModuleType) -> None:
 def _adapt_launches(_: ModuleType) -> None:
     """Passes gathered weights to Triton's kernels.
 
-    Otherwise their `data_ptr()` would keep the weights gathered for the whole step."""
+    Otherwise a kernel's call of `data_ptr()` would keep the weights gathered for the whole step."""
 
     @TRITON.wrap("triton.runtime.jit:KernelInterface.__getitem__")
     def with_grid(original: Original, kernel: object, grid: object) -> Callable[..., Any]:
@@ -57,7 +58,8 @@ def _adapt_launches(_: ModuleType) -> None:
 def _adapt_autotuner(_: ModuleType) -> None:
     """Makes Triton's autotuner take the first configuration that runs.
 
-    Workers that time their kernels choose differently, and would look like faulty hardware."""
+    Workers that time their kernels choose differently, and the differing results would look like
+    faulty hardware."""
 
     def run_untimed(kernel: Callable[[], object], **_: object) -> list[float]:
         kernel()
@@ -77,7 +79,7 @@ def _adapt_optimizers(_: ModuleType) -> None:
     from teson.launch.state.values import map_leaves
 
     module = "bitsandbytes.optim.optimizer"
-    # A worker that loads the state would hold it twice.
+    # With a deep copy, a worker that loads the optimizer state would hold that state twice.
     BITSANDBYTES.replace(f"{module}:deepcopy", lambda state: map_leaves(lambda leaf: leaf, state))
 
     @BITSANDBYTES.wrap(f"{module}:Optimizer8bit.__init__")

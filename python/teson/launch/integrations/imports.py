@@ -1,4 +1,4 @@
-"""Adapts libraries as the script imports them, since it may set their environment first."""
+"""Adapts each library when the script imports it, since a script may first set `os.environ`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
     hooks = {
         "httpx": lambda _: HTTPX.wrap("httpx:Response.read")(note_response),
         "httpx2": lambda _: HTTPX2.wrap("httpx2:Response.read")(note_response),
-        # It decompresses responses and joins chunks for requests and botocore.
+        # urllib3 decompresses responses and joins chunks for requests and botocore.
         "urllib3": lambda _: URLLIB3.wrap("urllib3.response:HTTPResponse._decode")(note_response),
         "numpy": adapter("numpy.adapt"),
         "numpy.random": lambda module: module.seed(seed & 0xFFFFFFFF),
@@ -46,14 +46,14 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         "yaml.representer": adapter("ranks.adapt_yaml"),
         "peft.peft_model": adapter(_SAVING, PEFT, "peft.peft_model:PeftModel"),
         "safetensors.torch": adapter("safetensors.adapt", is_sharded),
-        # It calls neither of the patched methods of its base class.
+        # StatefulDataLoader calls neither of DataLoader's patched methods.
         "torchdata.stateful_dataloader": adapter(
             "torch.journal_loaders", TORCHDATA, "torchdata.stateful_dataloader:StatefulDataLoader"
         ),
     }
     AfterImport(hooks)
 
-    # These have a table of their own, since some modules are in both.
+    # The rank adapters need a second table, since some modules have a hook in both tables.
     guards = {
         owner.partition(":")[0]: adapter("ranks.adapt", library, owner)
         for library in RANKS

@@ -1,4 +1,4 @@
-"""What `teson launch` changes in NumPy."""
+"""Adapts `numpy.memmap` to code that a worker runs again (see runtime/repeats.py)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def adapt() -> None:
         array = original(*arguments, **keywords)
         if "+" in array.mode and is_spared(array.filename):
             mappings.detached[id(array)] = array
-            # Otherwise its `open` has been diverted to another file.
+            # With mode "w+" or a private copy, NumPy's `open` has already been diverted to another
+            # file.
             if array.mode == "r+" and not private_copies.find(array.filename):
                 mappings.remap(array, mmap.MAP_PRIVATE)
         return array

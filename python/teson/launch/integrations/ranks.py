@@ -1,4 +1,4 @@
-"""Connects the libraries' ways to ask for the main process, and to wait for it, with ours."""
+"""Redirects libraries' rank queries and barriers, such as `is_main_process`, to Tesón's."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from teson.launch.runtime.call_site import caller, is_adapted, location, source_
 
 from . import trackers
 
-# A function that uses no other names than these does nothing but look up the rank.
+# A function that uses only these names does nothing but look up the rank.
 _RANK_HELPER = set(
     "torch dist distributed is_available is_initialized get_rank os environ get getenv int "
     "__import__ modules read".split()
@@ -25,7 +25,7 @@ _RANK_HELPER = set(
 class _Guard:
     """A descriptor that replaces a library's member, such as `is_main_process`.
 
-    The script reads an IsMain or a Rank from it. The library itself still sees the plain value."""
+    The script reads an IsMain or a Rank. The library itself still sees the plain value."""
 
     def __init__(self, name: str, original: object) -> None:
         self._name = name
@@ -79,7 +79,7 @@ def _on_main(decorate: Original, state: object, function: Any = None) -> object:
 
 
 def adapt_yaml() -> None:
-    """Lets PyYAML write our ranks and flags as the plain values that they stand for."""
+    """Lets PyYAML write IsMain, Rank and RankText as the plain values that they stand for."""
     module = sys.modules["yaml.representer"]
     for representer in (module.SafeRepresenter, module.Representer):
         for cls in (IsMain, Rank, RankText):
@@ -87,7 +87,7 @@ def adapt_yaml() -> None:
 
 
 def adapt_distributed() -> None:
-    """Stands in for the process group that a Trainer starts under torchrun."""
+    """Patches torch.distributed to imitate the process group that a Trainer has under torchrun."""
 
     def stand_in(
         name: str, original: Original, /, *arguments: object, **keywords: object
@@ -101,8 +101,8 @@ def adapt_distributed() -> None:
                 "each worker computes as a single process does; leave that call out"
             )
         if name == "is_initialized":
-            # It is true only where the script goes on to ask for its rank. Elsewhere, the script
-            # should take its path for a single process.
+            # `is_initialized()` is true only where the script goes on to ask for its rank.
+            # Elsewhere, the script should take its path for a single process.
             used = frame.f_code.co_names
             names = {each for each in used if not inspect.ismodule(frame.f_globals.get(each))}
             if names <= _RANK_HELPER:

@@ -1,7 +1,7 @@
-"""For `teson launch --check`: runs the script under plain `python`, and compares its gradients.
+"""Runs the script under plain `python` for `teson launch --check`, and compares its gradients.
 
-This process has no controller, no census and no Trainer of ours. The script only gets the batches
-and seeds of a worker. The verdict goes to standard output, and all else to standard error.
+This process has no controller, no census and no Trainer mixins. The script only gets the batches
+and seeds of a worker. The verdict goes to standard output, and all other output to standard error.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
     from torch.utils.data import DataLoader
     from transformers import Trainer
 
-# The sums have another order, and training amplifies that rounding from step to step.
+# A worker sums gradients in another order, and training amplifies the rounding differences.
 _TOLERANCE = 0.002
 _TOLERANCE_16_BITS = 0.02
 
 
 class _Comparison:
-    """Compares each step with that of the check's run on one worker, which is in `folder`."""
+    """Compares each step with the same step of the check's run on one worker, from `folder`."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._last_step = len((folder / "metrics.jsonl").read_text().splitlines())
         self._verdict = os.dup(1)
         self._tolerance = _TOLERANCE
-        self._draws = False  # random numbers
+        self._draws = False  # whether the script has drawn random numbers whose seeds may differ
         os.dup2(2, 1)
         torch.nn.modules.module.register_module_forward_hook(self._note_precision)
 
@@ -53,7 +53,7 @@ class _Comparison:
             self._tolerance = _TOLERANCE_16_BITS
 
     def noting_draws(self, function: Original, /, *arguments: object, **keywords: object) -> object:
-        """Calls a part of a Trainer, for which a worker may have other seeds."""
+        """Calls a part of a Trainer, and notes whether that part draws random numbers."""
         before = digest(randomness.get_state())
         result = function(*arguments, **keywords)
         self._draws |= digest(randomness.get_state()) != before
@@ -96,7 +96,7 @@ def prepare(folder: Path) -> Any:
     runner = current.runner()
 
     def plain_loop(function: Callable[[int], object], items: list[Any], *_: object) -> list[object]:
-        """Stands in for the step of `job.accumulate`, and so shares none of its mistakes."""
+        """Replaces the step of `job.accumulate` by a plain loop, which shares none of its bugs."""
         values = []
         for number in range(len(items)):
             with runner.locally(number):
@@ -110,9 +110,9 @@ def prepare(folder: Path) -> Any:
 
 
 def _observe_trainers(settings: dict[str, Any], comparison: _Comparison) -> None:
-    """Gives each Trainer a worker's batches and seeds, and has it report its gradient norms."""
+    """Gives each Trainer a worker's batches and seeds, and compares the gradient norms."""
     runner = current.runner()
-    places = []  # of the trainings so far
+    places = []  # the loop positions of the trainings so far
     TRAINER.replace("transformers.trainer:Trainer.init_hf_repo", lambda *_, **__: None)
     TRAINER.wrap("transformers.trainer:CallbackHandler.call_event")(comparison.noting_draws)
 

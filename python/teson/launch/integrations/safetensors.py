@@ -1,4 +1,4 @@
-"""What `teson launch` changes in safetensors."""
+"""Adapts safetensors to sharded tensors, and to code that a worker runs again."""
 
 from __future__ import annotations
 

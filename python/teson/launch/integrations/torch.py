@@ -1,7 +1,7 @@
-"""What `teson launch` changes in torch.
+"""Adapts torch to `teson launch`: determinism, DataLoaders, saving, clipping and sharding.
 
-This runs at the end of `import torch`. Any of our modules may have begun that import, and is then
-only half initialized, so those that need torch are imported within the functions.
+`adapt` runs at the end of `import torch`. Any of Tesón's modules may have begun that import, and is
+then only half initialized. So modules that need torch are imported within the functions.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ def adapt(seed: int, is_sharded: bool) -> None:
         os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"
         torch._C._set_deterministic_algorithms(True)
     torch._C._set_deterministic_fill_uninitialized_memory(False)
-    register_optimizer_step_post_hook(_check_optimizer)  # A closure may call the job.
+    # The check follows the step, since an optimizer's closure may call the job.
+    register_optimizer_step_post_hook(_check_optimizer)
     TORCH.replace("torch.distributed:init_process_group", _refuse_process_group)
     if torch.distributed.is_available():
         adapt_distributed()
@@ -55,17 +56,17 @@ def adapt(seed: int, is_sharded: bool) -> None:
 
 
 def _save(original: Original, obj: object, f: Any, *others: object, **keywords: object) -> None:
-    """Wraps `torch.save`, whose names for the parameters a script may use as keywords."""
+    """Wraps `torch.save`. The parameters keep torch's names, since a script may pass keywords."""
     write_natively(f, lambda file: original(plain(obj), file, *others, **keywords))
 
 
 def _load(original: Original, f: object, *others: object, **keywords: object) -> object:
-    """Lets `torch.load` find a private copy. With `mmap`, it bypasses Python's `open`."""
+    """Lets `torch.load` find a private copy. With `mmap`, `torch.load` bypasses Python's `open`."""
     return original(private_copies.find(f) or f, *others, **keywords)
 
 
 def journal_loaders(library: Dependency, path: str) -> None:
-    """Journals the loaders of the class at `path`, as far as all workers make and read them."""
+    """Patches the loader class at `path`, to journal the loaders that all workers make and read."""
     iterate = library.original(f"{path}.__iter__")
 
     def is_shared() -> bool:
@@ -106,7 +107,7 @@ def journal_loaders(library: Dependency, path: str) -> None:
 def clip_by_expert() -> None:
     """Makes gradient clipping take the norm of fused experts one expert at a time.
 
-    The norm of the whole tensor would have to gather it, or else depend on how it is sliced."""
+    The norm of the whole tensor would need a gather, or else depend on how the tensor is sliced."""
     for path in ("torch.nn.utils.clip_grad:_get_total_norm", "torch.nn.utils:get_total_norm"):
         TORCH.wrap(path)(_total_norm)
 
@@ -163,7 +164,7 @@ def _adapt_to_shards() -> None:
             sharding.shard_on_creation(parameter)
 
     torch.nn.modules.module.register_module_parameter_registration_hook(registered)
-    torch.autograd.set_multithreading_enabled(False)  # Only the main thread can fetch.
-    # So that optimizers and clipping choose the kernels that they do for ordinary tensors.
+    torch.autograd.set_multithreading_enabled(False)  # Only the main thread can gather weights.
+    # With these entries, optimizers and clipping choose the same kernels as for ordinary tensors.
     of_optimizers.append(ShardedTensor)
     of_clipping.append(ShardedTensor)

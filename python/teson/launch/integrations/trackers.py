@@ -1,4 +1,4 @@
-"""Keeps the run that a script opens with W&B, MLflow or trackio one run, whoever leads."""
+"""Keeps a script's W&B, MLflow or trackio run a single run, whichever worker leads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from teson.launch.main_process import turns
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, is_adapted
 
-is_opening_everywhere = False  # All workers are in Accelerate's `init_trackers`.
+is_opening_everywhere = False  # whether this worker is in Accelerate's `init_trackers`
 
 
 @contextmanager
@@ -39,7 +39,7 @@ def _is_alone() -> bool:
 class _WandbRun:
     """A proxy for the script's W&B run, which is reopened when the leader changes.
 
-    W&B allows one writer, so the other workers have a disabled run until they lead."""
+    W&B allows one writer, so each other worker has a disabled run until that worker leads."""
 
     def __init__(self, init: Original, options: dict[str, Any]) -> None:
         # An ordinary assignment would go to the run.

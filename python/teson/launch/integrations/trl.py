@@ -1,4 +1,4 @@
-"""What TRL's trainers need beyond the integration of transformers.Trainer."""
+"""Adapts TRL's trainers, on top of the integration of transformers.Trainer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def mixins_for(cls: type) -> list[type]:
         raise Unsupported(
             f"`teson launch` cannot repeat the asynchronous rollouts of {cls.__name__}"
         )
-    # Scripts also copy TRL's trainers, so their module says nothing.
+    # Scripts also copy TRL's trainers, so a class is recognized by its methods, not its module.
     if hasattr(cls, "_generate_single_turn"):
         return [RolloutMixin, MetricsMixin]
     prepare = inspect.unwrap(cls._prepare_inputs)  # type: ignore[attr-defined]
@@ -72,11 +72,12 @@ class BufferedMixin(MixinBase):  # type: ignore[misc]
     """Fills an on-policy trainer's buffer of rollouts before the step.
 
     Such trainers generate within a step's first microbatch, and index the buffer with a counter.
-    Here a worker computes only some microbatches, so each needs its inputs and counter ahead."""
+    Here a worker computes only some microbatches, so each microbatch needs its inputs and its
+    counter value in advance."""
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         name = "_buffer_step" if hasattr(self, "_buffer_step") else "_step"
-        counts_later = not hasattr(self, "_fill_buffer")  # in training_step
+        counts_later = not hasattr(self, "_fill_buffer")  # Such trainers count in `training_step`.
         prepared = []
         self._teson.counters = []
         for batch in batches:
@@ -92,7 +93,7 @@ class BufferedMixin(MixinBase):  # type: ignore[misc]
 
 
 class RolloutMixin(BufferedMixin):
-    """Divides the generation of GRPO and RLOO among the workers, unless a vLLM server does it."""
+    """Divides the generation of GRPO and RLOO among the workers, unless a vLLM server generates."""
 
     @property
     def _teson_has_server(self) -> bool:
@@ -115,7 +116,8 @@ class RolloutMixin(BufferedMixin):
         if self._teson_has_server:
             return self._teson_divide(RoundKind.once, ask_server, [prompts])[0]
 
-        # As many parts as a step has microbatches. Images come as tensors for the whole batch.
+        # Generation has as many parts as a step has microbatches. A batch with images stays whole,
+        # since the images come as tensors for the whole batch.
         count = 1 if images or fields else self.args.gradient_accumulation_steps
         per_prompt = getattr(self, "num_generations", 1)
         # The size is rounded up, so that all generations for a prompt are in one part.
@@ -130,17 +132,18 @@ class RolloutMixin(BufferedMixin):
         parts = self._teson_divide(RoundKind.map, generate_part, groups)
         if not isinstance(parts[0], tuple):
             return [completion for part in parts for completion in part]
-        # The result has several columns, such as tokens and log-probabilities, or None for one.
+        # The result has several columns, such as tokens and log-probabilities. A column may be
+        # None.
         return tuple(None if each[0] is None else sum(each, []) for each in zip(*parts))
 
     def prediction_step(self, *arguments: object, **keywords: object) -> Any:
-        """Evaluates undivided batches if there is a server, which only the leader may ask."""
+        """Leaves evaluation undivided with a vLLM server, which only the leader may call."""
         if self._teson_has_server:
             self._teson.windows = None
         return super().prediction_step(*arguments, **keywords)
 
     def _get_per_token_logps_and_entropies(self, *arguments: object, **keywords: object) -> Any:
-        """Divides the forward passes that score a server's rollouts, if they have only text."""
+        """Divides the forward passes that score a server's rollouts, for text-only rollouts."""
         score = super()._get_per_token_logps_and_entropies
         if not self._teson_has_server or current.runner().is_local:
             return score(*arguments, **keywords)

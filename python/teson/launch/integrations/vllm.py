@@ -1,4 +1,4 @@
-"""TRL's vLLM server mode. Only the leader sends weights and asks for rollouts."""
+"""Adapts TRL's vLLM server mode, so that only the leader sends weights and asks for rollouts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _is_in_rollout = False
 
 @functools.cache
 def adapt() -> None:
-    """Keeps a trainer's constructor from joining the server's NCCL group, which has one trainer."""
+    """Patches TRL so that only the leader joins the server's NCCL group, which fits one trainer."""
     VLLM.check()
     VLLM.wrap(f"{_CLIENT}.init_communicator")(_connect)
     VLLM.wrap(f"{_CLIENT}.update_named_params")(
@@ -41,7 +41,7 @@ def adapt() -> None:
 def rollout(trainer: Any) -> Iterator[None]:
     """Surrounds the leader's generation, and connects to the server if necessary.
 
-    A new leader first sends its weights, since the server may have those of any step."""
+    A new leader first sends its weights, since the server may have the weights of any step."""
     global _is_in_rollout
     generation = trainer.vllm_generation
     done = threading.Event()
@@ -81,9 +81,9 @@ def _connect(connect: Original, client: Any, **keywords: object) -> None:
 def _has_open_update(client: Any) -> bool:
     """Asks the server whether a dead leader has left a weight update unfinished.
 
-    Only the server knows, since it may have been restarted. Trying to finish an update is no way to
-    find out: after an error in its workers, a tensor-parallel server answers the next call with a
-    stale error."""
+    Only the server knows, since the server may have been restarted. Simply trying to finish an
+    update is unsafe: after an error in its workers, a tensor-parallel server answers the next call
+    with a stale error."""
     question = {"method": "__getattr__", "args": ["_weight_update_active"]}
     requests = importlib.import_module("requests")  # The client's own session would retry.
     answer = requests.post(f"{client.base_url}/collective_rpc", json=question)
@@ -95,7 +95,8 @@ def _gathered(
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Yields each name with its whole weight, ready for use on the consumer's CUDA stream.
 
-    It gathers on the script's `stream`, since some releases of vLLM iterate on another."""
+    The weights are gathered on the script's `stream`, since some releases of vLLM iterate on
+    another stream."""
     gathered = ((name, full_tensor(weight)) for name, weight in weights)
     while True:
         with torch.cuda.stream(stream):

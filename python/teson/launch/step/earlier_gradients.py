@@ -1,9 +1,10 @@
-"""What happens when a microbatch uses `.grad`, as by calling `zero_grad()` or by clipping.
+"""Handles a microbatch that uses `.grad`, as by calling `zero_grad()` or by clipping.
 
 In a plain loop, `.grad` holds the gradients of earlier microbatches and steps. Here each microbatch
-starts without any, since it may run on any worker. A step's only microbatch gets the earlier
-gradient of each parameter whose `.grad` it uses, and its result replaces that gradient. Several
-microbatches cannot see each other's gradients, so the script's line is named.
+starts without gradients, since the microbatch may run on any worker. A step's only microbatch gets
+the earlier gradient of each parameter whose `.grad` the microbatch uses, and the result replaces
+that gradient. Several microbatches cannot see each other's gradients, so Tesón prints a warning
+with the script's line.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class EarlierGradients:
 
     @contextmanager
     def microbatch(self, report: Changes) -> Iterator[None]:
-        """Surrounds the script's function, and adds its uses of `.grad` to `report`."""
+        """Surrounds the script's function, and adds the function's uses of `.grad` to `report`."""
 
         def on_use(parameter: torch.Tensor, _: object, frame: FrameType) -> None:
             index = unused.pop(id(parameter), None)
@@ -57,7 +58,7 @@ class EarlierGradients:
             yield
 
     def _name_use(self, frame: FrameType, has_earlier: bool, report: Changes) -> None:
-        """Raises Refusal if the script relies on this line to clear an earlier step's gradient."""
+        """Adds the line to `report`. Raises Refusal if the line must clear an earlier gradient."""
         if "gradient use" in report and not has_earlier:
             return
         places = (location(each) for each, _ in walk_stack(frame) if not is_adapted(each))
@@ -76,7 +77,7 @@ class EarlierGradients:
             self._parameters[index].grad = None
 
     def finish(self, reports: list[Changes]) -> None:
-        """Names the lines that have used `.grad`, and frees the earlier gradients."""
+        """Warns of the lines that have used `.grad`, and frees the earlier gradients."""
         self._gradients = []
         self._workers.warn_once(
             [each["gradient use"] for each in reports if "gradient use" in each],

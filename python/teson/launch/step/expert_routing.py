@@ -1,4 +1,4 @@
-"""What a job does for the mixtures of experts that it keeps, on any number of workers."""
+"""Collects routing statistics, updates router biases and computes norms for kept MoE models."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class ExpertRouting:
 
     @torch.no_grad()
     def balance(self) -> None:
-        """Does nothing on a worker that has skipped the step."""
+        """Updates the routers' biases to balance the load, unless this worker skipped the step."""
         if self._totals is None or not self._biases:
             return
         with _refusing():
@@ -80,7 +80,7 @@ def _refusing() -> Iterator[None]:
 
 
 def layers_for(module: torch.nn.Module | torch.Tensor, degree: int, shards: int) -> list[Any]:
-    """Returns the module's MoE layers, if any. Raises Refusal unless they suit the degree."""
+    """Returns the module's MoE layers. Raises Refusal unless they suit expert-parallel `degree`."""
     layers = _layers_of(module) if isinstance(module, torch.nn.Module) else {}
     if layers:
         with _refusing():

@@ -1,4 +1,4 @@
-"""What a script's worker finds in the steps that `teson replay` or `--check` looks at."""
+"""Records losses and gradient norms for `teson replay` and `teson launch --check`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Allocates gradient buffers on a GPU, lends them to `.grad`, and advises a job that lacks room."""
+"""Allocates gradient buffers on a GPU, lends them to `.grad`, and explains a lack of memory."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from teson.launch.compat import TORCH_SWAPPING
 
 from .rounds import LaneBuffer, Workers
 
-_TOTALS_ELEMENTS = 16  # They follow the gradient (train::GradientBuffer).
+_TOTALS_ELEMENTS = 16  # The step's totals follow the gradient in a buffer (train::GradientBuffer).
 _MAP_NORESERVE = 0x4000
-# Shares of a GPU's memory.
+# The next three constants are fractions of a GPU's memory.
 LARGE_GRADIENT_SHARE = 1 / 8
 USABLE_SHARE = 0.9  # The rest is for fragmentation.
 _STATE_SHARE_MAX = 0.6  # The rest is for activations.
-# Without `give_back`, `.grad` has to be a copy of the sum.
+# `give_back` needs torch 2.13. With an older torch, `.grad` has to be a copy of the sum.
 CAN_BORROW = TORCH_SWAPPING.is_met()
-# Storages, each of which keeps the sum alive.
+# This dict maps each borrowed storage to the summed gradient, and so keeps the sum alive.
 _borrowed: weakref.WeakKeyDictionary[Any, torch.Tensor] = weakref.WeakKeyDictionary()
 
 
@@ -39,7 +39,7 @@ def is_large(elements: int, device: torch.device) -> bool:
 
 
 def borrow(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Rounds a part of the sum to `dtype` in place, and returns it with a storage of its own."""
+    """Rounds a part of the sum to `dtype` in place, and returns that part with its own storage."""
     gradient = tensor_at(summed.data_ptr(), summed.numel(), dtype, summed.device).view_as(summed)
     if dtype != summed.dtype:
         gradient.copy_(summed.to(dtype))
@@ -64,7 +64,7 @@ def check_room(device: torch.device, elements: int, advice: str) -> None:
 
 
 def check_host(tensors: Iterable[torch.Tensor], shards: int, usable: int) -> None:
-    """Warns if the host has no room for a snapshot. It is taken to hold up to eight shards."""
+    """Warns if the host has no room for a snapshot, assuming up to eight shards on the host."""
     size = 3 * sum(each.nbytes for each in tensors if each.requires_grad) * min(8 / shards, 1)
     if size > usable:
         print(
@@ -75,7 +75,7 @@ def check_host(tensors: Iterable[torch.Tensor], shards: int, usable: int) -> Non
 
 
 def advice(tensors: Iterable[torch.Tensor], device: torch.device, shards: int) -> str:
-    """Says what to do about a lack of memory."""
+    """Returns advice for the user on a lack of GPU memory."""
     sizes = [(each.nbytes, each.numel() * each.requires_grad) for each in tensors]
 
     def state(count: int) -> float:
@@ -95,8 +95,11 @@ def advice(tensors: Iterable[torch.Tensor], device: torch.device, shards: int) -
 
 @functools.cache
 def _own_stream(device: torch.device) -> torch.cuda.Stream | None:
-    """torch's allocator caches blocks by stream. So it never splits a buffer of this stream for
-    other tensors, one of which could outlive the pass, but still releases it if memory runs out."""
+    """Returns a stream for gradient buffers, or None unless torch's native CUDA allocator is used.
+
+    That allocator caches blocks by stream. So the allocator never splits a gradient buffer for
+    other tensors, one of which could outlive the pass, but still releases the buffer if memory runs
+    out."""
     if device.type != "cuda" or torch.cuda.get_allocator_backend() != "native":
         return None
     # Streams of one priority come from a small pool, and scripts use 0 and -1.
@@ -106,7 +109,7 @@ def _own_stream(device: torch.device) -> torch.cuda.Stream | None:
 def allocate(elements: int, device: torch.device) -> torch.Tensor:
     """Returns a gradient buffer with undefined values."""
     stream = _own_stream(device)
-    if stream and not stream.query():  # Its memory may still be on the way to the host.
+    if stream and not stream.query():  # A freed buffer may still be on its way to the host.
         stream.synchronize()
     with torch.cuda.stream(stream) if stream else nullcontext():
         buffer = torch.empty(elements + _TOTALS_ELEMENTS, dtype=torch.float32, device=device)
@@ -114,35 +117,41 @@ def allocate(elements: int, device: torch.device) -> torch.Tensor:
 
 
 def to_host(buffer: torch.Tensor, pins: bool = False) -> torch.Tensor:
-    """Returns a copy. A pinned one is made while the GPU computes, until the next `allocate`."""
+    """Returns a copy in host memory.
+
+    With `pins`, the copy may be asynchronous: the next `allocate` waits for the copy to finish."""
     if pins and (stream := _own_stream(buffer.device)):
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
             return buffer.to("cpu", non_blocking=True)
-    # A worker's heap would never return this memory.
+    # The copy gets its own mapping, since a worker's heap would never return this memory.
     pages = mmap.mmap(-1, buffer.nbytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
     return torch.frombuffer(pages, dtype=buffer.dtype).copy_(buffer)
 
 
 class LaneMemory:
-    """train::LaneMemory. A job needs room for one buffer, and takes more only from spare memory."""
+    """Manages the lanes' gradient buffers for the native side (train::LaneMemory).
+
+    A job needs room for one buffer on the GPU, and takes more buffers only from spare memory."""
 
     def __init__(self, workers: Workers, host_bytes: int) -> None:
-        """`host_bytes`: this worker's share of its host's memory."""
+        """`host_bytes` is this worker's share of the host's memory."""
         self._workers = workers
         self._device = workers.device
         self._host_bytes = host_bytes
-        self.held: dict[int, torch.Tensor] = {}  # by the native side, which knows their addresses
+        self.held: dict[int, torch.Tensor] = {}  # the native side's buffers, by address
         self._peak = 0
         self._transient = 0  # the most bytes that a pass has allocated and freed again
 
     def begin_step(self, elements: int, waves: int) -> None:
-        """`waves`: of one replica, when all are present. So a survivor takes no more buffers."""
+        """Sets the limit on buffers from `waves`, a replica's waves when no replica is missing.
+
+        A replica that takes over a failed replica's items thus takes no more GPU buffers."""
         self.open = LaneBuffer(lambda: allocate(elements, self._device))
         self._buffers_max = waves.bit_length()
 
     def end_pass(self) -> None:
-        """Learns from a new peak. torch's statistics are the script's, so it cannot reset them."""
+        """Updates `_transient` after a new peak. A reset would disturb the script's statistics."""
         if self._device.type == "cuda" and self._buffers_max > 1:
             allocated = torch.cuda.memory_stats_as_nested_dict()["allocated_bytes"]["all"]
             if allocated["peak"] != self._peak:
@@ -163,7 +172,7 @@ class LaneMemory:
         count = sum(not each.is_cpu for each in self.held.values())
         if count >= self._buffers_max:
             return self.hold(to_host(buffer))
-        # Further buffers leave as much memory free as they take, since later batches may be longer.
+        # Further buffers must leave their own size free, since later batches may be longer.
         if not buffer.is_cuda or (count + 1) * buffer.nbytes <= self._spare_bytes():
             return None
         size = (self._buffers_max - 1) * buffer.nbytes
@@ -172,7 +181,8 @@ class LaneMemory:
             f"has partial sums that wait in host memory (up to {size / 1e9:.1f} GB a worker), "
             "since the GPU has little to spare. That is slower (docs/guides/launch_gpus.md)",
         )
-        # torch rounds pinned memory up to a power of two, and keeps it. It may take half the host.
+        # torch rounds pinned memory up to a power of two, and caches that memory. The pinned
+        # buffers may take half of `host_bytes`.
         return self.hold(to_host(buffer, pins=4 * size < self._host_bytes))
 
     def _spare_bytes(self) -> float:

@@ -1,4 +1,4 @@
-"""The variables around one running loop of the script."""
+"""Reads the variables around a running loop, and saves the results that the loop leaves."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _RESULT_BYTES_MAX = 256 << 10
 
 
 class LoopScope:
-    """Reads a loop's variables, and passes its results on to workers that skip it.
+    """Reads a loop's variables, and passes the loop's results on to workers that skip the loop.
 
-    `place` names the loop in messages. Without a `frame`, it has no variables."""
+    `place` names the loop in messages. A scope without a `frame` has no variables."""
 
     def __init__(self, place: str, frame: FrameType | None, source: LoopSource | None = None):
         self.place = place
         self.frame = frame
         self.source = source or LoopSource()
-        self.began_at = 0  # by the time of the census
+        self.began_at = 0  # the census's `time` when the loop began
         self.has_inner_loops = False
         self._originals = OriginalTensors()
         self._originals.note({name: each.value for name, each in self._results().items()})
@@ -42,7 +42,7 @@ class LoopScope:
         return frame_variables(self.frame) if self.frame else []
 
     def save_results(self, kept: list[Any]) -> dict[str, bytes]:
-        """Serializes the small values that the finished loop leaves to the code after it.
+        """Serializes the small values that the finished loop leaves to the code after the loop.
 
         The `kept` objects are left out. So are flags, which may stand for something that only this
         process has set up."""

@@ -40,14 +40,16 @@ _APPENDS_NAMED = 8
 
 
 def _claims(claims: Claims) -> bytes:
-    """Returns them as lines of a name, a tab and a value."""
+    """Encodes the claims as lines of a name, a tab and a value."""
     lines = (f"{name}\t{value}".replace("\n", " ") + "\n" for name, value in claims.items())
     return "".join(lines).encode(errors="replace")
 
 
 class Quorum(Workers):
-    """The workers of `teson launch`. An error in an item ends this one, as no other would see
-    it."""
+    """The workers of `teson launch`, which coordinate through the native library.
+
+    An exception in an item ends this worker, since the other workers would not see the exception.
+    """
 
     may_restart = True
 
@@ -74,9 +76,9 @@ class Quorum(Workers):
             map_large_blocks()
         self.step = self._rounds = 0
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
-        self._lent: list[torch.Tensor] = []  # to the writer of a checkpoint
+        self._lent: list[torch.Tensor] = []  # the tensors that are lent to the checkpoint writer
         self._logs = OpenLogs()
-        self._appended: set[str] = set()  # the files that have been named for it
+        self._appended: set[str] = set()  # the files with a warning about repeated appends
         self._is_gpu = self.device.type == "cuda"
         host_bytes = self._library.teson_script_host_memory() // min(self.count, 8)
         self._memory = gpu_memory.LaneMemory(self, host_bytes)
@@ -88,7 +90,7 @@ class Quorum(Workers):
 
     def _open_device(self) -> torch.device:
         device = torch.device("cpu")
-        self._torch_calls = None  # Native code calls them for as long as the process lives.
+        self._torch_calls = None  # Native code uses these callbacks until the process exits.
         if self._process.settings["train.device"] == "cuda":
             kind = "privateuseone" if os.environ.get("TESON_DEVICE_PLUGIN") else "cuda"
             device = open_device(f"{kind}:{self._library.teson_script_claim_gpu()}")
@@ -109,7 +111,8 @@ class Quorum(Workers):
         self._barrier()
         self._process.end_startup()
         self._script = script
-        self._settings = dict(settings.current)  # A restart has not read any later file by now.
+        # The copy is made now, since a restarted worker joins before reading any later file.
+        self._settings = dict(settings.current)
         callbacks = (kind(self._native_callback(name)) for name, kind in native.CALLBACKS.items())
         self._callbacks = native.Script(*callbacks)
         arithmetic = f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}"
@@ -133,7 +136,7 @@ class Quorum(Workers):
             self._library.teson_script_note(f" (note: {edits})".encode(errors="replace"))
             self._witness.warnings.append(edits)
         self._compare_settings(saved.skeleton.get("settings", {}))
-        if self._process.is_following:  # The native side checks it against the leader.
+        if self._process.is_following:  # The native side checks a follower against the leader.
             self._flush_warnings(speaks=True)
         elif self.replayed_step is None:
             self._witness.check(self.step, self.of_shards)
@@ -141,7 +144,7 @@ class Quorum(Workers):
         return saved
 
     def _compare_settings(self, saved: settings.Settings) -> None:
-        """Raises Refusal if one has changed, unless that is free or the user has accepted it."""
+        """Raises Refusal for a changed setting, unless the setting is free or the user accepts."""
         changes = settings.changes(saved, self._settings)
         text = "; ".join(changes.values())
         is_resume = not self._process.is_following
@@ -210,7 +213,7 @@ class Quorum(Workers):
 
     def first_version(self) -> int:
         has_begun = self.replayed_step or notes.path_of("workers", per_session=False).exists()
-        # The note has the name of version 1, for which it held True.
+        # The note is named after version 1, which stored True in the note.
         return notes.agree("rounds_embeddings", lambda: 0 if has_begun else Version.PLACED_SEEDS)
 
     def first_count(self) -> int:
@@ -227,8 +230,9 @@ class Quorum(Workers):
         return self.sharding.group.barrier(value) if self.sharding else [value]
 
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
-        """Passes a round to the native side, which calls the `on_` methods below, and deals with
-        lost peers before it returns."""
+        """Passes a round to the native side, and returns the items' results.
+
+        The native side calls the `on_` methods below, and handles lost peers before returning."""
         self._logs.flush(self._is_repeated)
         self._name_appends()
         self._round = round_
@@ -253,7 +257,8 @@ class Quorum(Workers):
         del self._round
         self._rounds += 1
         self._refresh_status()
-        if self.step == self.replayed_step:  # It stops here, before the script saves its results.
+        # `teson replay` stops here, before the script saves its results.
+        if self.step == self.replayed_step:
             self.boundary(self._rounds)
         return values
 
@@ -286,7 +291,10 @@ class Quorum(Workers):
             self.sharding.barrier()
 
     def _check_caller(self) -> None:
-        """Precedes any wait for other workers, so none of them may be waiting at a guard."""
+        """Ends the startup phase, and raises Refusal outside the main thread.
+
+        Every wait for other workers begins with this call, which releases workers that wait at a
+        guard."""
         notes.end_startup()
         if not is_main_thread():
             raise Refusal(
@@ -328,7 +336,7 @@ class Quorum(Workers):
         return tensor_at(address, self._round.elements, torch.float32, self.device)
 
     def on_compute(self, pointer: Any) -> bytes:
-        """Computes one item of the running round. A GPU first shows that it can repeat one."""
+        """Computes one item. A GPU worker first checks, once, that it can repeat a gradient."""
         given = pointer.contents
         self._refresh_status()
         listener: Any = None
@@ -361,7 +369,10 @@ class Quorum(Workers):
         return self._process.is_following or self.rehearses
 
     def _name_appends(self) -> None:
-        """Guards are false on all but the leader, so what the others append is there twice."""
+        """Warns of files that a worker other than the leader has appended to.
+
+        Guards are false on such a worker, so the code is unguarded, and the leader appends the same
+        lines."""
         paths = self._process.appends.end_stretch()
         if self.leads or not self.has_leader:
             return
@@ -382,7 +393,7 @@ class Quorum(Workers):
             )
 
     def _warn_of_file(self, problem: str) -> None:
-        with self._process.output.aside():  # Only this worker may know.
+        with self._process.output.aside():  # Perhaps no other worker knows of the problem.
             super().warn(
                 f"{problem}. Write to it only on the main process "
                 "(docs/guides/launch_main_process.md)"
@@ -405,7 +416,7 @@ class Quorum(Workers):
         )
         if self.replicas == 1:
             raise Refusal(text)
-        self.warn(text)  # The audit tells a kernel from a GPU.
+        self.warn(text)  # An audit can tell a nondeterministic kernel from a faulty GPU.
 
     def on_take_gradient(self, address: int, metrics: Any) -> None:
         """Gives the script the committed sum, and fills in the step's metrics."""

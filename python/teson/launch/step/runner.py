@@ -32,17 +32,19 @@ T = TypeVar("T")
 
 
 class Mode(enum.Enum):
-    """Which workers run the present code. Only the script's own can start a round."""
+    """Which workers run the present code. A round can start only in the mode SCRIPT."""
 
-    SCRIPT = enum.auto()  # all of them
-    CALLBACK = enum.auto()  # all of them, but only the leader writes and reports
-    ALONE = enum.auto()  # this one: an item, or a guarded block on the main process
-    REPEATING = enum.auto()  # this one, in a guarded block whose writing the main process does
+    SCRIPT = enum.auto()  # All workers run the code.
+    CALLBACK = enum.auto()  # All workers run the code, but only the leader writes and reports.
+    ALONE = enum.auto()  # Only this worker runs the code: an item, or the main process's guard.
+    REPEATING = enum.auto()  # This worker repeats a guarded block, but the main process writes.
 
 
 class StepRunner:
-    """Runs a script's loops and rounds. A *round* divides a list of *items* among the workers, and
-    gives all of them all results. The functions that compute items take an item's index."""
+    """Runs a script's loops and rounds.
+
+    A *round* divides a list of *items* among the workers, and gives every worker all results. The
+    functions that compute items take an item's index."""
 
     def __init__(self, workers: Workers, sharding: ParameterSharding | None = None) -> None:
         self.workers = workers
@@ -50,9 +52,10 @@ class StepRunner:
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
         self._mode = Mode.SCRIPT
-        self._is_checked = False  # the registry, since its last addition
+        self._is_checked = False  # whether the registry was checked since its last addition
         self.is_in_item = False  # No other worker runs this code.
-        # Ends a guarded block's isolation, so that the workers that wait for it run it too.
+        # This function ends a guarded block's isolation, so that the waiting workers run the block
+        # too.
         self.share_guarded_block: Callable[[], None] = lambda: None
         self._may_overlap: bool | None = False if os.environ.get("TESON_NO_OVERLAP") else None
 
@@ -63,7 +66,7 @@ class StepRunner:
 
     @property
     def defers_to_leader(self) -> bool:
-        """Whether the leader is running this same callback, and does its writing and reporting."""
+        """Whether the leader runs this same code, and does the writing and reporting."""
         if self._mode == Mode.CALLBACK:
             return self.workers.rehearses or not self.workers.leads
         return self._mode == Mode.REPEATING
@@ -81,7 +84,7 @@ class StepRunner:
         )
 
     def shard(self, module: torch.nn.Module | torch.Tensor) -> None:
-        """Gives each of its parameters an owner, if the run has shards."""
+        """Assigns each of the module's parameters to an owner, if the run has shards."""
         degree = self.workers.expert_parallel
         layers = layers_for(module, degree, self.workers.shards) if degree else []
         if self.sharding and not self.sharding.group.in_wave:
@@ -97,7 +100,7 @@ class StepRunner:
         elif journal := journal_of(kept):
             journal.starter.is_kept = kept in self.registry.loaders.values()
         elif isinstance(kept, torch.amp.GradScaler):
-            # It starts in its first `scale`, which a worker without an item never calls.
+            # A scaler initializes in its first `scale`, which a worker without an item never calls.
             kept.scale(torch.zeros((), device=self.workers.device))
 
     def keep(self, objects: NamedObjects) -> None:
@@ -149,7 +152,7 @@ class StepRunner:
         return step.finish(results)
 
     def _describe(self, claims: Claims) -> str:
-        """Names a round in messages. A Trainer's script has no `job`."""
+        """Names a round in messages. A script with a Trainer has no `job` call to name."""
         return "the Trainer" if self.registry.of_type(UncomparedState) else str(claims["call"])
 
     def run_round(self, kind: RoundKind, function: Callable[[int], T], items: list[Any]) -> list[T]:
@@ -210,7 +213,7 @@ class StepRunner:
         return found
 
     def broadcast(self, value: T) -> T:
-        """Returns the leader's `value`, which is JSON. A worker that is not live keeps its own."""
+        """Returns the leader's JSON `value`. A worker that is not live keeps its own value."""
         if not self.is_live:
             return value
         claims: Claims = {"call": "a barrier or a guard of the main process"}
@@ -220,7 +223,7 @@ class StepRunner:
 
     @contextmanager
     def in_guarded_block(self, is_main: bool) -> Iterator[None]:
-        """Surrounds a guarded block. It may read sharded weights, and saves only if `is_main`."""
+        """Surrounds a guarded block, which may read sharded weights. Only `is_main` saves."""
         outer = self._mode
         self._mode = Mode.ALONE if is_main else Mode.REPEATING
         try:
@@ -234,8 +237,9 @@ class StepRunner:
     def locally(
         self, *key: object, replicated: bool = False, step: int | None = None
     ) -> Iterator[None]:
-        """Surrounds an item, or a callback that is `replicated` on all workers. Its random numbers
-        depend only on the script's seed, the step and `key`."""
+        """Surrounds an item, or a callback that is `replicated` on all workers.
+
+        Random numbers within the block depend only on the script's seed, the step and `key`."""
         outer = self._mode
         was_in_item = self.is_in_item
         self.is_in_item |= not replicated

@@ -1,4 +1,4 @@
-"""A script's state and position, as the other workers and the checkpoints see them."""
+"""Saves and restores a script's state and position, for checkpoints and for joining workers."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ _LOGGED_BYTES_WARNING = 32 << 20
 
 
 class ScriptState:
-    """Saves and restores the script. It joins the workers at its first round or loop, from when on
-    they wait for this one. If they are ahead, it fast-forwards the script to their position."""
+    """Saves and restores the script.
+
+    The script joins the other workers at its first round or loop, and from then on the other
+    workers wait for this worker. If the job is ahead, the script is fast-forwarded to the job's
+    position."""
 
     def __init__(self, workers: Workers, registry: StateRegistry) -> None:
         self._workers = workers
@@ -37,15 +40,16 @@ class ScriptState:
         self._found: Any = None  # the saved surroundings, which format 1 lacks
         self._has_warned_of_log = False
         self.has_joined = False
-        # With how many workers the run has begun. A run of 0.2 has 0, and keeps its batch and its
-        # guards, which are true everywhere.
+        # `first_workers` is the number of workers with which the run began. A run of release 0.2
+        # has 0, and keeps its batch size and its guards, which are true on every worker.
         self.first_workers = 1
         self.version = Version.PLACED_SEEDS
         self._rounds = self._broadcasts = 0
         self._saved: ValueReader | None = None
-        self._value: Any = None  # of the innermost loop, at its top
-        self._compared: ComparedState | None = None  # in a step
-        # As the last loop has left them. Afterwards a script may merge, convert or free its model.
+        self._value: Any = None  # the value that the innermost loop has last yielded
+        self._compared: ComparedState | None = None  # This field is set only during a step.
+        # The next two fields describe the state at the end of the last loop. Afterwards a script
+        # may merge, convert or free its model.
         self._last_digests: Digests = {}
         self._last_sha256 = ""
 
@@ -89,7 +93,7 @@ class ScriptState:
         return self._workers.expert_parallel or 1
 
     def peek(self, name: str) -> Any:
-        """The state that a kept object is about to get, or None."""
+        """Returns the saved state that the kept object `name` is about to load, or None."""
         self.join()
         return self._saved and self._saved.load(self._saved.skeleton["kept"].get(name))
 
@@ -101,7 +105,7 @@ class ScriptState:
             retired[as_name].load(self._saved.skeleton["retired"][as_name], {}, self._saved)
 
     def run(self, round_: Round) -> list[bytes]:
-        """Returns the items' results: from the log, while this worker fast-forwards."""
+        """Runs a round and returns its results. A fast-forwarding worker reads logged results."""
         self.join()
         if self._saved:
             values = self.position.replay(round_.kind, str(round_.claims["call"]))
@@ -126,15 +130,16 @@ class ScriptState:
         return values
 
     def broadcast(self, round_: Round) -> bytes:
-        """Runs a round that a worker on its way to a saved position leaves out."""
+        """Runs a round that is not logged, and that a fast-forwarding worker leaves out."""
         self._broadcasts += 1
         return self._workers.broadcast(round_)
 
     def loop(
         self, iterable: Iterable[T], scope: LoopScope, only_encloses: bool = False
     ) -> Iterator[T]:
-        """Iterates, and lets the job be saved, stopped and joined before each iteration, unless
-        the loop `only_encloses` others."""
+        """Iterates, and lets the job be saved, stopped and joined before each iteration.
+
+        A loop that `only_encloses` other loops offers no such boundary."""
         self.join()
         is_outermost = len(self.position.frames) == 1
         first_step = self._workers.step
@@ -183,7 +188,8 @@ class ScriptState:
         self.position.frames[:] = self.position.target
         self._rounds = state["rounds"]
         self._broadcasts = state.get("broadcasts", 0)
-        if process.current and not process.current.is_following:  # The others may be further on.
+        # A follower publishes nothing, since the other workers may be further on.
+        if process.current and not process.current.is_following:
             private_copies.publish(state.get("files", {}))
         self._go_live()
 
@@ -211,7 +217,7 @@ class ScriptState:
         }
 
     def digests(self, all_tensors: bool) -> Digests:
-        """Returns what the workers compare of their tensors: all, or those that are due."""
+        """Returns digests of all kept tensors, or of the tensors that are due in this step."""
         if len(self.position.frames) == 1:
             return self._last_digests
         return self._tensor_digests(all_tensors)

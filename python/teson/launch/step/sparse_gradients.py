@@ -1,4 +1,4 @@
-"""Gives SparseAdam the sparse gradients that it needs. They are summed as dense ones."""
+"""Gives SparseAdam sparse gradients, although the workers sum the gradients as dense tensors."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from teson.launch.state.registry import StateRegistry
 
 
 class SparseGradients:
-    """A row that an item has looked up is updated even if its gradient is zero, so items report
-    their indices."""
+    """Converts the summed gradients of SparseAdam's parameters back to sparse tensors.
+
+    SparseAdam updates each row that an item has looked up, even if the row's gradient is zero.
+    Items therefore report their indices."""
 
     def __init__(self, registry: StateRegistry, is_sharded: bool) -> None:
         optimizers = registry.of_type(torch.optim.SparseAdam).values()

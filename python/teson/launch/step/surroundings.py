@@ -1,4 +1,4 @@
-"""The state around a script's loops that it has not kept: restored if possible, or else named."""
+"""Saves and restores the state that a script has not kept, and warns of state that is lost."""
 
 from __future__ import annotations
 
@@ -27,23 +27,24 @@ from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects
 
 _EDITS_SHOWN = 5
-_TIME_SHARE = 0.0002  # of the run, for looking at unsaved variables between saves
+# Scans for unsaved variables between saves may take this fraction of the run's time.
+_TIME_SHARE = 0.0002
 
 
 class Surroundings:
-    """The script's data sources, and the census of all else that it can reach."""
+    """The script's data sources, and the census of all other objects that the script reaches."""
 
     def __init__(self, workers: Workers, registry: StateRegistry, progress: Progress) -> None:
         self._workers = workers
         self._registry = registry
-        self._scopes: list[LoopScope] = []  # of the running loops that have variables
+        self._scopes: list[LoopScope] = []  # the scopes of the running loops that have variables
         self._next_look = 0.0
-        self._goal: StateDict = {}  # the result of `save` that this worker is on its way to
+        self._goal: StateDict = {}  # the result of `save` that this worker is replaying towards
         self.sources = DataSources(registry, progress)
         self.census = Census(self._roots, registry)
         self.constants = Constants(self.census)
         self.findings = Findings()
-        # It takes the kind, the call and the items of a round that is about to begin.
+        # `side_effects` takes the kind, the call and the items of a round that is about to begin.
         self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
         self._found = FoundState(self.census, registry)
 
@@ -52,7 +53,7 @@ class Surroundings:
 
     @contextmanager
     def entering(self, scope: LoopScope, iterable: Iterable[Any]) -> Iterator[Iterable[Any]]:
-        """Surrounds a loop, and yields what it is to iterate over."""
+        """Surrounds a loop, and yields the iterable that the loop must use."""
         iterable = self.sources.adopt(scope.variables(), scope.source.temporaries, iterable)
         if not scope.frame:
             yield iterable
@@ -78,7 +79,7 @@ class Surroundings:
             self.release()
 
     def release(self) -> None:
-        """Outside loops, the census lets go of the objects, since the script may free a model."""
+        """Closes the census outside loops, so that the script can free a model."""
         if not self._scopes:
             self.census.close()
 
@@ -95,11 +96,11 @@ class Surroundings:
         scope.load_results(results, self._workers.device)
 
     def watch(self) -> None:
-        """At the top of an iteration: names what cannot be saved, as often as that is cheap."""
+        """Warns of state that cannot be saved, at the top of an iteration, when a scan is due."""
         if not self._scopes:
             return
         start = time.monotonic()
-        # Shards must look together, since a `state_dict` may read their tensors.
+        # Shards must scan together, since a `state_dict` may read sharded tensors.
         is_cheap = start >= self._next_look and self._workers.shards == 1
         is_due = is_cheap or is_power_of_two(self._workers.step)
         if self._workers.leads and is_due:
@@ -107,7 +108,7 @@ class Surroundings:
                 self._look()
             self._next_look = start + (time.monotonic() - start) / _TIME_SHARE
         elif self._scopes[-1].has_inner_loops:
-            self._update(is_thorough=False)  # Later changes are those that a restart repeats.
+            self._update(is_thorough=False)  # A restart repeats only the changes after this point.
 
     def _update(self, is_thorough: bool) -> None:
         """Updates the census between two iterations, where the loop's temporaries are unused."""
@@ -118,7 +119,7 @@ class Surroundings:
         if variables := holders.get(id(scope.frame)) or holders.get(id(scope.frame.f_globals)):
             unused = scope.source.temporaries - scope.source.carried
             for name in unused & variables.changes.keys():
-                # Another file may read a global unseen, so what costs nothing is saved regardless.
+                # Another file may read a global unnoticed, so numbers, which are cheap, are saved.
                 if type(variables.get(name)) not in (int, float):
                     variables.changes[name] = Change.UNUSED
 
@@ -153,7 +154,7 @@ class Surroundings:
         }
 
     def seek(self, saved: StateDict) -> None:
-        """Names the result of `save` that this worker is on its way to."""
+        """Sets the result of `save` that this worker is replaying towards."""
         self._goal = saved
         self.sources.seek(saved["sources"])
         self.findings.rules, _ = saved.get("effects", ({}, {}))
@@ -167,10 +168,10 @@ class Surroundings:
         load_addresses(self.census, saved.get("addresses", []))
 
     def load(self, saved: StateDict, failed: list[str]) -> None:
-        """Restores what the census had found. Names what differs, and the sources that `failed`."""
+        """Restores the found state. Warns of values that differ, and of the `failed` sources."""
         self._goal = {}
         _, self.findings.next_trials = saved.get("effects", ({}, {}))
-        if "census" in saved:  # Earlier releases had none.
+        if "census" in saved:  # Checkpoints of earlier releases have no census.
             failed += self._found.load(Found(**saved["census"]))
             failed += load_offsets(self.census, saved.get("offsets", []))
             hooks = backward_hooks(self._registry)

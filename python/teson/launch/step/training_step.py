@@ -1,10 +1,10 @@
-"""One training step, in the order in which its gradient is made.
+"""Computes the gradient of one training step, in this order:
 
-1. The native step loop assigns the items to the workers, and calls `compute` for each of ours.
+1. The native step loop assigns the items to the workers, and calls `compute` for each local item.
 2. The script's backward pass leaves gradients, which go to the flat buffer of the item's lane.
-   Under --shards they are reduce-scattered to their owners on the way.
+   Under --shards the gradients are reduce-scattered to their owners on the way.
 3. The native side all-reduces the lanes across replicas, and the workers vote on the sum.
-4. It calls `take_gradient`, which adds the sum to `.grad`. The script's optimizer does the rest.
+4. `take_gradient` adds the sum to `.grad`. The script's optimizer does the rest.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ class TrainingStep:
         compares = workers.count > 1 and is_power_of_two(workers.step)
         self._isolation = ItemIsolation(self._index, call, may_write=False, compares=compares)
         self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
-        self._is_explained = workers.replayed_step == workers.step + 1  # by `teson replay`
+        # `_is_explained` says whether `teson replay` examines this step.
+        self._is_explained = workers.replayed_step == workers.step + 1
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
         self._earlier = EarlierGradients(list(self._index.trainable()), workers, len(items))
         models = list(registry.of_type(torch.nn.Module).values())
@@ -208,13 +209,14 @@ class TrainingStep:
         vars(self).pop("_total", None)  # Its memory is freed with the last `.grad`.
         if CHECKED_EPOCH_STEPS and self._workers.count == 1:
             findings.of_step(self._workers.step, self._index.trainable())
-        self._experts.balance()  # only now, since an audit repeats items after their sum
-        # A worker on its way to a saved position gets only the results.
+        # The biases change only now, since an audit repeats items after the sum.
+        self._experts.balance()
+        # A fast-forwarding worker gets only the results, and no call of `take_gradient`.
         return self._values or [from_bytes(each, self._workers.device)[0] for each in results]
 
 
 def _watch(item: object) -> Callable[[], bool]:
-    """Returns a function that tells whether `item` is known to be as it is now."""
+    """Returns a function that tells whether `item` is known to be unchanged since this call."""
     held: list[torch.Tensor] = []
     before = change_marker(item, held) if is_data(item) else None
     return lambda: change_marker(item, held) == before

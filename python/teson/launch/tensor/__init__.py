@@ -1,1 +1,1 @@
-"""Sharded tensors, and the transfers between the workers of a replica."""
+"""Implements sharded tensors, and the transfers between the workers of a replica."""

@@ -19,8 +19,8 @@ _PLACEMENT = operator.attrgetter("layout", "device", "dtype")
 def assign_buckets(sizes: tuple[int, ...], alignment: int, capacity: int) -> list[range]:
     """Divides the indices of a flat buffer's tensors into ranges, the *buckets*.
 
-    A bucket is one tensor, or has at most `capacity` elements. It has no padding inside, and so
-    ends at any tensor whose size is no multiple of `alignment`."""
+    A bucket is one tensor, or has at most `capacity` elements. A bucket has no padding inside, and
+    so ends at any tensor whose size is not a multiple of `alignment`."""
     starts = []
     room = -1
     for index, size in enumerate(sizes):
@@ -39,7 +39,8 @@ def vectors_at(
 ) -> Sequence[torch.Tensor]:
     """Returns consecutive fp32 vectors over memory that they do not keep alive.
 
-    A view takes as long to make as a small copy, and a buffer usually keeps its address."""
+    The result is cached, since a view takes as long to make as a small copy, and a buffer usually
+    keeps its address."""
     return torch.split(tensor_at(address, sum(sizes), torch.float32, device), list(sizes))
 
 
@@ -53,9 +54,10 @@ def views_at(
 
 
 def are_uniform(tensors: Sequence[torch.Tensor], device: torch.device) -> bool:
-    """Whether all are plain, strided tensors of one dtype on that device.
+    """Whether all `tensors` are plain, strided tensors of one dtype on `device`.
 
-    On CUDA, older versions of `_foreach_copy_` take the first destination's dtype for all."""
+    On CUDA, older versions of `_foreach_copy_` use the first destination's dtype for all tensors.
+    """
     if not set(map(type, tensors)) <= {torch.Tensor, torch.nn.Parameter}:
         return False
     return set(map(_PLACEMENT, tensors)) == {(torch.strided, device, tensors[0].dtype)}

@@ -12,7 +12,7 @@ import torch
 
 from .sharded_tensor import ShardedTensor
 
-# It gets the parameter, the gradient that is read or assigned, and the code that does so.
+# An observer gets the parameter, the gradient that is read or assigned, and the calling frame.
 Observer = Callable[[torch.Tensor, Optional[torch.Tensor], FrameType], None]
 
 GRAD = vars(torch._C.TensorBase)["grad"]  # the attribute itself, which is not observed
@@ -31,7 +31,7 @@ def _notify(parameter: torch.Tensor, gradient: torch.Tensor | None) -> None:
 
 def _read(parameter: torch.Tensor) -> object:
     _notify(parameter, GRAD.__get__(parameter))
-    return GRAD.__get__(parameter)  # An observer may have replaced it.
+    return GRAD.__get__(parameter)  # An observer may have replaced the gradient.
 
 
 def _assign(parameter: torch.Tensor, gradient: torch.Tensor | None = None) -> None:
@@ -41,7 +41,9 @@ def _assign(parameter: torch.Tensor, gradient: torch.Tensor | None = None) -> No
 
 @contextmanager
 def observing_gradients(observer: Observer, classes: Iterable[type] = _CLASSES) -> Iterator[None]:
-    """Changing a class empties Python's caches, so this is not for every step. It may be nested."""
+    """Calls `observer` for each use of `.grad` within the block. Blocks may nest.
+
+    Patching a class empties Python's attribute caches, which is too slow for every step."""
     _observers.append(observer)
     patched: list[Any] = [cls for cls in classes if "grad" not in vars(cls)]
     for cls in patched:

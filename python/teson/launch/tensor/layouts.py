@@ -1,6 +1,7 @@
-"""The shapes, strides and dtypes of operators' results, as meta tensors that must not be changed.
+"""Predicts the shapes, strides and dtypes of operators' results, using meta tensors.
 
-Operators on meta tensors are slower than on small real ones, so their results are cached.
+Operators on meta tensors are slower than on small real tensors, so the results are cached. Callers
+must not change the returned tensors.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import torch
 from torch._ops import OpOverload
 
 _RESULTS_MAX = 1 << 14
-_FOREACH = "_foreach_"  # in the names of operators on lists
+_FOREACH = "_foreach_"  # This text marks the names of operators on lists.
 _results: dict[Any, Any] = {}
 
 
@@ -29,9 +30,9 @@ class Geometry(NamedTuple):
         return Geometry(tensor.shape, tensor.stride(), tensor.storage_offset(), tensor.dtype)  # type: ignore[arg-type]
 
     def view_of(self, data: torch.Tensor) -> torch.Tensor:
-        """Returns the tensor, given the bytes of its storage."""
+        """Returns the tensor with this geometry over `data`, the bytes of a storage."""
         shape, strides, offset, dtype = self
-        if rest := data.numel() % dtype.itemsize:  # It views the storage as a wider dtype.
+        if rest := data.numel() % dtype.itemsize:  # The tensor views the storage as a wider dtype.
             data = data[:-rest]
         return data.view(dtype).as_strided(shape, strides, offset)
 
@@ -58,7 +59,9 @@ def on_meta(func: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def result_like(func: OpOverload, args: Any, kwargs: Any) -> torch.Tensor | None:
-    """Returns None if the result is not one dense tensor, or its shape depends on values."""
+    """Returns a meta tensor like the result of `func`.
+
+    Returns None if the result is not one dense tensor, or if its shape depends on values."""
     result: torch.Tensor | None = on_meta(_dense_result, func, *args, **kwargs)
     return result
 

@@ -1,10 +1,11 @@
 """Lets the linear layers and RMS norms of a training pass compute on plain gathered tensors.
 
-Each operator on a ShardedTensor passes through Python, and a linear layer has up to ten. Here the
-layer gathers its weights first, and then runs the same kernels, so no bit changes.
+Each operator on a ShardedTensor passes through Python, and a linear layer has up to ten operators.
+Here the layer gathers its weights first, and then runs the same kernels, so results stay bitwise
+identical.
 
-Only one operator sees a gathered weight. Hooks and all other code still see the parameter, and
-the gradients of its uses are added in the same order.
+Only one operator sees a gathered weight. Hooks and all other code still see the parameter, and the
+gradients of the parameter's uses are added in the same order.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from .schedule import StorageRef
 from .sharded_compile import memory_of, never_compile, unchanged
 from .sharded_tensor import ShardedTensor
 
-# A checkpointed region keeps the weights that it has recomputed with until its backward pass.
+# A region under activation checkpointing keeps its gathered weights from the recomputation until
+# its backward pass. This limit is in prefetch windows.
 _REGION_WINDOWS_MAX = 4
 _SCALE_ELEMENTS_MAX = 1 << 16  # Autograd may keep a gathered vector of this size.
 _FORWARD = "torch.nn:Linear.forward"
@@ -37,10 +39,10 @@ _running: _Pass | None = None
 
 @contextmanager
 def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
-    """Surrounds an item that computes gradients.
+    """Patches `Linear.forward` and `ShardedTensor.__mul__` during an item that computes gradients.
 
-    Outside items, TorchScript and the exporters find `Linear` as torch has defined it. A `forward`
-    that the script has put there, before or meanwhile, stays."""
+    Outside items, TorchScript and the exporters find `Linear` as torch has defined it. If the
+    script installs its own `Linear.forward`, before or during the item, that function stays."""
     global _running
     for function in (_scale, _is_ordinary_call, _Pass.linear):
         never_compile(function)
@@ -49,7 +51,7 @@ def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
     original = torch.nn.Linear.forward
     try:
         if getattr(original, "__globals__", None) is vars(torch.nn.modules.linear):
-            never_compile(_forward, with_callees=False)  # That is how Dynamo treats the original.
+            never_compile(_forward, with_callees=False)  # Dynamo treats the original the same way.
             TORCH.replace(_FORWARD, _forward)
         yield
     finally:
@@ -97,7 +99,7 @@ def _part_for(weight: ShardedTensor) -> StorageRef | None:
     target = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else source
     if target == source:
         return StorageRef(storage.number)
-    # The uses of a cast that autocast has cached add their gradients in the narrow dtype.
+    # If autocast has cached a cast, the cast's uses add their gradients in the narrow dtype.
     is_cached = weight.requires_grad and torch.is_autocast_cache_enabled()
     is_whole = weight.nbytes == storage.size and weight.is_contiguous()
     if source == torch.float32 and is_whole and not is_cached:
@@ -106,7 +108,7 @@ def _part_for(weight: ShardedTensor) -> StorageRef | None:
 
 
 class _Attach(torch.autograd.Function):
-    """Makes gathered values pass their gradient to a parameter. Autograd converts its dtype."""
+    """Passes the gradient of gathered values to their parameter. Autograd converts the dtype."""
 
     @staticmethod
     def forward(context: Any, _: Tensor, values: list[Tensor]) -> Tensor:
@@ -123,7 +125,7 @@ _attach: Callable[..., Tensor] = super(torch.autograd.Function, _Attach).apply
 
 
 class _Pass:
-    """Gathers the weights of one item, and limits what autograd keeps of them."""
+    """Gathers the weights of one item, and limits how many gathered weights autograd keeps."""
 
     def __init__(self, prefetcher: WeightPrefetcher) -> None:
         self._prefetcher = prefetcher
@@ -160,12 +162,14 @@ class _Pass:
         return _attach(weight, [values]) if weight.requires_grad else values
 
     def _read(self, part: StorageRef) -> Tensor:
-        """Autograd cannot save what has been prefetched in inference mode, as by a teacher."""
+        """Returns a gathered weight that autograd can save.
+
+        A weight prefetched in inference mode, as during a teacher model's pass, must be cloned."""
         data = self._prefetcher.read(part)
         return data.clone() if data.is_inference() else data
 
     def _gathering_again(self, part: StorageRef, memory: int | None) -> saved_tensors_hooks:
-        """Makes autograd save only how it views the gathered `memory`."""
+        """Makes autograd save only the geometry of views of `memory`, and gather again later."""
 
         def pack(tensor: Tensor) -> object:
             if memory_of(tensor) == memory:

@@ -1,4 +1,4 @@
-"""Gathers the weights that an item reads, a little ahead of it."""
+"""Prefetches the sharded weights that an item, such as a microbatch, is about to read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from .shard_group import Gathered, ShardedStorage, ShardGroup, StorageRef
 
 _Read = Optional[
     tuple[StorageRef, bool, bool]
-]  # and whether in a backward pass, and with gradients
+]  # a storage, whether a backward pass reads it, and whether gradients are enabled
 _ELEMENTS_MIN = 8 << 20
 _FORECASTS_MAX = 1 << 18
 
@@ -20,11 +20,11 @@ def _is_backward() -> bool:
 
 
 class WeightPrefetcher:
-    """Predicts each read from the two before it. A wrong prediction only costs time.
+    """Predicts each read of a weight from the two reads before. A wrong guess only costs time.
 
-    It holds the window that is being read and the one that is arriving. Windows include this
-    worker's own parameters, so that workers on the same path negotiate at the same places.
-    """
+    Weights are gathered in *windows* of a bounded size. The prefetcher holds the window that is
+    being read and the window that is arriving. Windows include this worker's own parameters, so
+    that workers on the same path through the model negotiate at the same places."""
 
     def __init__(self, group: ShardGroup, window_mb: float | None) -> None:
         self._group = group
@@ -34,13 +34,14 @@ class WeightPrefetcher:
         self._last: tuple[_Read, _Read] = None, None
         self._held: Gathered = {}
         self._arriving: set[StorageRef] = set()
-        self._released: dict[int, bool] = {}  # by storage: whether its bypass is still to come
-        self.window = 0  # in elements
+        # For each released storage, the flag says whether its next read bypasses the windows.
+        self._released: dict[int, bool] = {}
+        self.window = 0  # the size of a window, in elements
         self._resident: Gathered = {}
-        self._room = 0  # for more of these, in bytes
+        self._room = 0  # the bytes that `_resident` may still take
 
     def retain(self, size: int) -> None:
-        """Until `forget`, keeps the first `size` bytes of weights that it gathers."""
+        """Until `forget`, keeps the first `size` bytes of gathered weights in memory."""
         self._room = size - sum(map(len, self._resident.values()))
 
     def is_retained(self, part: StorageRef) -> bool:
@@ -72,8 +73,10 @@ class WeightPrefetcher:
             }
 
     def release_if_large(self, storage: ShardedStorage) -> None:
-        """Frees such a weight after its first use in a forward pass, so that a head makes room for
-        its logits. Unless it is prefetched again, its next read bypasses the windows."""
+        """Frees a weight that exceeds a window, after the weight's first use in a forward pass.
+
+        An LM head thus makes room for its logits. Unless the weight is prefetched again, its next
+        read bypasses the windows."""
         is_first = storage.number not in self._released and not _is_backward()
         if is_first and storage.elements > self.window:
             self._released[storage.number] = True
@@ -99,7 +102,7 @@ class WeightPrefetcher:
         return self._held[part]
 
     def _advance(self) -> None:
-        """Keeps what is expected soon, and asks for the next window."""
+        """Keeps the weights that are expected soon, and requests the next window."""
         kept: Gathered = {}
         missing: dict[StorageRef, None] = {}
         state = self._last
@@ -112,7 +115,7 @@ class WeightPrefetcher:
                 kept[part] = self._held[part]
             elif part not in missing:
                 storage = self._group.storages.get(part.number)
-                # The owner may have freed one that is only expected.
+                # The owner may have freed a storage that is only predicted, and not being read.
                 if room <= 0 or storage is None or (storage.is_replaced and state != self._last):
                     break
                 missing[part] = None

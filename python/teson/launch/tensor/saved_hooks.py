@@ -10,7 +10,8 @@ import torch
 from teson.launch.compat import TORCH_SHARDED, TORCH_SINCE_2_8, Original
 
 _TORCH_TELLS = TORCH_SINCE_2_8.is_met()
-# With torch 2.7: the pack and unpack hooks that this thread has entered, the innermost first.
+# torch 2.7 cannot tell, so this variable has the pack and unpack hooks that this thread has
+# entered, the innermost first.
 _entered: contextvars.ContextVar[tuple[Any, ...]] = contextvars.ContextVar("hooks", default=())
 
 

@@ -1,4 +1,4 @@
-"""Records the negotiations of a training pass, so that passes which repeat it need none."""
+"""Records a training pass's negotiations (see shard_group.py), so that repeats can skip them."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ class StorageRef(NamedTuple):
 
     number: int
     cast: tuple[torch.dtype, ...] = ()
-    slice: int = 0  # in transfers, which have one owner
+    slice: int = 0  # the slice's index, in a transfer, which has a single owner
 
 
 class Request(NamedTuple):
     """What one worker brings to a negotiation."""
 
     parts: tuple[StorageRef, ...]
-    offer: Any  # of the wave's reduction
+    offer: Any  # this worker's offer for the wave's gradient reduction
     is_done: bool
     value: Any
 
@@ -28,19 +28,22 @@ class Request(NamedTuple):
 class Agreement(NamedTuple):
     """The outcome of a negotiation, which is the same on all workers. The lists are by rank."""
 
-    readers: dict[tuple[StorageRef, int], list[int]]  # by slice and its owner
+    readers: dict[tuple[StorageRef, int], list[int]]  # the ranks, by slice and its owner
     offers: list[Any]
     are_done: list[bool]
     values: list[Any]
 
 
 class Schedule:
-    """The negotiations of one kind of pass, up to the one at which all workers are done. All that
-    decides whether it is followed comes from agreements, so the workers decide alike."""
+    """The negotiations of one kind of pass, up to the negotiation at which all workers are done.
+
+    Whether the schedule is followed depends only on agreements, so all workers decide alike."""
 
     def __init__(self, repeats_min: int) -> None:
         self.ahead: collections.deque[tuple[Request, Agreement]] = collections.deque()
-        self.may_repeat = True  # this pass on this worker, as leaving the schedule would take
+        # `may_repeat` says whether this worker can compute the pass again, as it must if a worker
+        # leaves the schedule.
+        self.may_repeat = True
         self.is_left = False  # A worker has taken another path, so this pass has no gradient.
         self._recorded: list[tuple[Request, Agreement]] = []
         self._recording: list[tuple[Request, Agreement]] = []
@@ -65,6 +68,7 @@ class Schedule:
 
     def end(self) -> None:
         new, old = ([each for _, each in steps] for steps in (self._recording, self._recorded))
-        has_experts = any(any(each.values) for each in new)  # Their transfers depend on the tokens.
+        # Transfers for experts depend on the tokens, and so cannot be scheduled.
+        has_experts = any(any(each.values) for each in new)
         self._repeats = self._repeats + 1 if new == old and not has_experts else 0
         self._recorded = self._recording

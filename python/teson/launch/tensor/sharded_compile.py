@@ -1,4 +1,4 @@
-"""Gives a compiled graph ordinary tensors in the place of sharded ones."""
+"""Gives a compiled graph ordinary tensors in place of sharded tensors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class _Gather(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, parameter: torch.Tensor) -> torch.Tensor:
         context.set_materialize_grads(False)
-        return full_tensor(parameter).data  # with a version counter of its own
+        return full_tensor(parameter).data  # `.data` has a version counter of its own.
 
     @staticmethod
     def backward(_: Any, *gradients: torch.Tensor) -> torch.Tensor:
@@ -25,12 +25,14 @@ class _Gather(torch.autograd.Function):
 
 
 def call_gathered(graph: Callable[..., Any], *arguments: Any, frees: bool, compares: bool) -> Any:
-    """Gathers the arguments. If it `frees` them, the backward pass gathers them again. If it
-    `compares`, it also finds the changes that no version counter sees."""
+    """Calls `graph` with its sharded arguments gathered.
+
+    With `frees`, the gathered tensors are freed, and the backward pass gathers them again. With
+    `compares`, values are compared to find in-place changes that no version counter sees."""
     sharded = dict.fromkeys(each for each in arguments if isinstance(each, ShardedTensor))
     if not sharded:
         return graph(*arguments)
-    with torch.inference_mode(False):  # so that they count their changes
+    with torch.inference_mode(False):  # Inference tensors have no version counter.
         gathered = {each: _Gather.apply(each) for each in sharded}  # type: ignore[no-untyped-call]
     origins = {memory_of(values): each for each, values in gathered.items()}
     before = {each: values.detach().clone() for each, values in gathered.items() if compares}
@@ -62,7 +64,7 @@ def memory_of(tensor: torch.Tensor) -> int | None:
 
 
 def unchanged(saved: tuple[torch.Tensor, int]) -> torch.Tensor:
-    """Autograd leaves this check to the hooks."""
+    """Returns a saved tensor, after the version check that autograd leaves to hooks."""
     if saved[0]._version != saved[1]:
         raise RuntimeError(
             "a tensor that the backward pass needs has been modified by an in-place operation; "
@@ -72,8 +74,9 @@ def unchanged(saved: tuple[torch.Tensor, int]) -> torch.Tensor:
 
 
 def _saving_sharded(origins: dict[int | None, ShardedTensor]) -> Any:
-    """Makes autograd save the `origins` of gathered memory. All else goes to the hooks that are
-    active, such as those of activation checkpointing."""
+    """Makes autograd save the sharded `origins` in place of gathered tensors.
+
+    All other tensors go to the active hooks, such as the hooks of activation checkpointing."""
     outer = active_hooks()
     pack_other, unpack_other = outer or (lambda each: (each.detach(), each._version), unchanged)
 

@@ -1,5 +1,8 @@
-"""Expert parallelism for a script. Workers exchange tokens in a negotiation, once each has either
-reached a layer of experts or finished its item. They need not be at the same layer."""
+"""Implements expert parallelism for a script's MoE layers.
+
+Workers exchange tokens in a negotiation (see shard_group.py), once each worker has either reached a
+layer of experts or finished its item. The workers need not be at the same layer.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,12 @@ from .shard_group import ShardGroup
 from .sharded_tensor import ShardedTensor
 
 _aten = torch.ops.aten
-# What autograd does to a gradient on its way to `.grad`.
+# Autograd applies these operators to a gradient on its way to `.grad`.
 _ACCUMULATING = (_aten.add, _aten.add_, _aten.detach, _aten.clone)
 
 
 class RemoteGradient(torch.Tensor):
-    """The gradient of experts, whose slices have been computed by other workers and lie there."""
+    """A placeholder for the gradient of experts, whose slices stay on the experts' owners."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
@@ -58,15 +61,17 @@ class ShardedDispatcher(Dispatcher):
 
     @contextmanager
     def dispatching(self, takes_gradients: bool) -> Iterator[None]:
-        """Sends tokens to their experts during a wave. Unless its reduce-scatter `takes_gradients`
-        that other workers have computed, trained experts are gathered instead."""
+        """Sends tokens to their experts during a wave.
+
+        `takes_gradients` says whether the wave's reduce-scatter accepts gradients that other
+        workers have computed. If not, trained experts are gathered instead."""
         self._takes_gradients = takes_gradients
         experts.current.dispatcher = self
         yield
         experts.current.dispatcher = None
 
     def add(self, layer: Any) -> None:
-        """All workers add the same layers, in the same order."""
+        """Numbers a layer. All workers must add the same layers, in the same order."""
         if self._numbers.setdefault(layer, len(self._layers)) == len(self._layers):
             self._layers.append(weakref.ref(layer))
 

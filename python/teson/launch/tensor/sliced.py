@@ -1,4 +1,4 @@
-"""Which operators give the bits of a whole tensor when they run on each of its slices."""
+"""Tells which operators give the same bits on each slice of a tensor as on the whole tensor."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ _EXACT = re.compile(
     r"(_foreach_)?(clone|copy|_to_copy|fill|zero|(empty|zeros|ones|full)_like)_?\.",
 )
 _OVER_LISTS = re.compile(r"_foreach_(?!norm|max\.|powsum)|_fused_(adam|sgd|adagrad)")
-_VECTOR = 64  # elements; every CPU's vector loop takes a divisor of it at a time
-_GRAIN = 32768  # at::internal::GRAIN_SIZE
+_VECTOR = 64  # Every CPU's vector loop takes a divisor of this many elements at a time.
+_GRAIN = 32768  # This number matches at::internal::GRAIN_SIZE.
 
 
 def runs_by_slice(func: OpOverload, tensor: torch.Tensor, slices: int) -> bool:
-    """A CPU may round the tail of a vector loop differently, so there must be none."""
+    """Whether running `func` on each slice gives the bits of the whole tensor's result.
+
+    A CPU may round differently in the tail of a vector loop, so on a CPU there must be no tail."""
     is_exact, is_pointwise = _kind_of(func)
     if is_exact or not is_pointwise:
         return is_exact

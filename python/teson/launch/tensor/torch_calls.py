@@ -1,7 +1,7 @@
-"""What native code needs from the script's torch on a GPU (cuda::TorchCalls in teson/cuda/gpu.h).
+"""Provides what native code needs from torch on a GPU (cuda::TorchCalls in teson/cuda/gpu.h).
 
-Native code links no libtorch, whose ABI changes with every release. It calls CUDA or HIP itself
-for copies, events and its own kernels, and this module for the rest.
+Native code links no libtorch, whose ABI changes with every release. Native code calls CUDA or HIP
+directly for copies, events and its own kernels, and calls this module for the rest.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .sharded_compile import never_compile
 
 
 class TorchCalls:
-    """A stream is given as its native handle, which is None for the default stream."""
+    """The callbacks. A stream is passed as its native handle, or None for the default stream."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -38,7 +38,7 @@ class TorchCalls:
         return torch._C._cuda_getCurrentRawStream(self._device.index)
 
     def new_stream(self, has_high_priority: bool) -> int:
-        """-3 is the highest priority that torch has. Scripts use 0 and -1."""
+        """Returns a new stream's handle. torch's highest priority is -3; scripts use 0 and -1."""
         stream = self._backend.Stream(self._device, priority=-3 if has_high_priority else 0)
         handle: int = stream.cuda_stream
         self._side_streams[handle] = stream
@@ -82,5 +82,5 @@ class TorchCalls:
         return tensor_at(address, rows * width, torch.int64, self._device).view(rows, width)
 
     def _on(self, stream: int | None) -> Any:
-        """Any stream but those of `new_stream` is torch's current one already."""
+        """Makes `stream` current. A stream that is not from `new_stream` is current already."""
         return self._backend.stream(self._side_streams.get(stream))

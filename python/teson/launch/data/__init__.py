@@ -1,1 +1,1 @@
-"""Puts a restarted worker's loaders, iterators and generators where the others' are."""
+"""Restores the positions of a restarted worker's loaders, iterators and generators."""

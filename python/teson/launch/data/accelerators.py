@@ -1,7 +1,7 @@
-"""The state of the script's own Accelerators: how many microbatches each has accumulated.
+"""Tracks how many microbatches each of the script's own Accelerators has accumulated.
 
-A worker computes only some microbatches, but its prepared optimizer must step as if it had
-counted all of them.
+A worker computes only some microbatches, but Accelerate's prepared optimizer must step as if the
+worker had counted all microbatches.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import Any
 from teson.launch import StateDict
 from teson.launch.state.isolation import Changes
 
-# By a name that is the same on all workers. A Trainer's Accelerator is not among them.
+# This dict has the script's Accelerators, by a name that is the same on all workers. A Trainer's
+# Accelerator is not included.
 own = weakref.WeakValueDictionary[str, Any]()
 
 
@@ -35,9 +36,9 @@ def load(saved: StateDict) -> None:
 
 @contextmanager
 def microbatch(number: int, report: Changes) -> Iterator[None]:
-    """Surrounds a microbatch, which finds the count that the earlier ones would have left.
+    """Surrounds a microbatch, which sees the count that the earlier microbatches would have left.
 
-    Afterwards the count is as before, and `report` has what the microbatch has added to it."""
+    Afterwards the count is as before, and `report` has the amount that the microbatch has added."""
     before = [(name, each, each.step, each.sync_gradients) for name, each in own.items()]
     for _, accelerator, _, _ in before:
         accelerator.step += number

@@ -1,7 +1,7 @@
-"""What a script changes in its data sets and collators, as a curriculum does.
+"""Finds the changes that a script makes to its data sets and collators, as a curriculum does.
 
-A restarted worker reads its batches before it loads the saved state. So it loads these objects
-early, provided that they were saved as the interrupted loop found them.
+A restarted worker reads its batches before loading the saved state. So the worker loads these
+objects early, provided that the objects have not changed since the interrupted loop began.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from .loaders import journals
 class BatchMakers:
     """The changed data sets and collators at a checkpoint."""
 
-    settled: list[Path]  # those that have not changed within the running loop
-    changing: list[str]  # the names of the changed variables in the others
+    settled: list[Path]  # the paths of the objects that have not changed within the running loop
+    changing: list[str]  # the names of the changed variables in the remaining objects
 
 
 def find_batch_makers(census: Census, loop_began: int) -> BatchMakers:
-    """`loop_began` is the census's time when the script entered its innermost loop."""
+    """Finds the changes. `loop_began` is the census's time at the innermost loop's start."""
     found = BatchMakers(settled=[], changing=[])
     for part in _data_sets_and_collators():
         # The loader's journal restores random number generators.
@@ -41,10 +41,12 @@ def find_batch_makers(census: Census, loop_began: int) -> BatchMakers:
 def _data_sets_and_collators() -> Iterator[object]:
     for journal in list(journals.values()):
         loader = journal.loader()
-        if loader is None or loader.persistent_workers:  # Those keep their first copies.
+        # Persistent workers keep their first copies of the data set and the collator.
+        if loader is None or loader.persistent_workers:
             continue
         parts = loader.dataset, loader.collate_fn
-        if hasattr(type(loader.dataset), "_teson_parts"):  # It is a Trainer's.
+        # The data set is a Trainer's SeededDataset.
+        if hasattr(type(loader.dataset), "_teson_parts"):
             dataset, collator = loader.dataset._teson_parts()
             parts = dataset, getattr(collator, "data_collator", collator)
         yield from parts

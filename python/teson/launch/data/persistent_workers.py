@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 class WorkerProbe:
-    """A `worker_init_fn` with which each worker reports its state as it begins a later pass.
+    """A `worker_init_fn` with which each loader worker reports its state as a later pass begins.
 
-    With `states` from `collect`, the workers take these over as they begin their second pass."""
+    If `states` from `collect` are given, the loader workers load these states as they begin their
+    second pass."""
 
     def __init__(
         self, loader: DataLoader[object], states: list[bytes] | None, has_cursor: bool
@@ -49,7 +50,7 @@ class WorkerProbe:
         ) -> object:
             nonlocal is_first
             info = torch.utils.data.get_worker_info()
-            if info and dataset is info.dataset:  # and not that of a loader within it
+            if info and dataset is info.dataset:  # A loader nested in the data set is skipped.
                 pipeline.search(dataset, collate_fn=others[0])
                 note_pass(dataset, is_first and self._has_cursor)
                 if not is_first:

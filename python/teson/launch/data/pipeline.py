@@ -1,4 +1,7 @@
-"""The state inside a loader's sampler, collator and data set, which have no `state_dict`."""
+"""Saves and restores the state in a loader's sampler, collator and data set.
+
+These objects usually have no `state_dict`, so their variables are searched.
+"""
 
 from __future__ import annotations
 
@@ -43,23 +46,24 @@ def are_equal(left: Any, right: Any) -> bool:
 class Pipeline:
     """A loader's random number generators, counters, and orders of indices or of files.
 
-    Counters and orders count as state only once they have changed. Those of a map-style data set
-    never do, since they usually describe a cache that a new worker lacks."""
+    Counters and orders count as state only once they have changed. The counters and orders of a
+    map-style data set never count, since they usually describe a cache that a new worker lacks."""
 
     def __init__(self) -> None:
-        self.counters: dict[str, Variable] = {}  # of an object that wraps the loader
+        self.counters: dict[str, Variable] = {}  # the counters of a wrapper, such as Accelerate's
         self._variables: dict[str, Variable] = {}
         self._initial: dict[str, Any] = {}
         self._changed: set[str] = set()
-        self._stamps: dict[str, int] = {}  # of the orders, when they were first found
+        self._stamps: dict[str, int] = {}  # the stamp of each order when it was first found
 
     def search(self, dataset: Any, **parts: object) -> None:
         """Finds the variables in a loader's parts anew."""
-        if hasattr(type(dataset), "_teson_parts"):  # It is a wrapper of ours that also collates.
+        # The data set is a Trainer's SeededDataset, which also collates.
+        if hasattr(type(dataset), "_teson_parts"):
             dataset, parts["collate_fn"] = dataset._teson_parts()
 
         def has_counters(value: object) -> bool:
-            # Libraries wrap these in each other, and give them no common base class.
+            # Libraries nest samplers and collators, and give them no common base class.
             is_part = _PARTS.search(type(value).__name__) or id(value) in map(id, parts.values())
             return has_generators(value) and bool(is_part or is_user_object(value))
 
@@ -106,7 +110,7 @@ class Pipeline:
             value = variable.read()
             if kind == "order":
                 if are_equal(state[path], _saved(variable, with_orders=True)):
-                    continue  # A running pass may hold it.
+                    continue  # A running pass may hold the present object.
                 if isinstance(value, torch.Tensor):
                     variable.assign(torch.tensor(saved))
                 elif type(value) is list:
@@ -118,7 +122,7 @@ class Pipeline:
             elif kind == "number":
                 variable.assign(saved)
             else:
-                if type(value) is not GENERATORS[kind]:  # It is made on first use.
+                if type(value) is not GENERATORS[kind]:  # The generator is made on first use.
                     value = new_generator(GENERATORS[kind])
                     variable.assign(value)
                 load_state(value, saved)
@@ -126,8 +130,8 @@ class Pipeline:
     def rewind(self, state: State) -> None:
         """Goes back to an earlier result of `state(with_orders=True)`.
 
-        A variable that it lacks had not changed by then, and gets its initial value."""
-        self.state(with_orders=True)  # That notices what has changed since.
+        A variable that `state` lacks had not changed by then, and gets its initial value."""
+        self.state(with_orders=True)  # This call adds the latest changes to `_changed`.
         initial = {
             path: saved for path, saved in self._initial.items() if saved and path in self._changed
         }

@@ -1,7 +1,8 @@
-"""Groups a loader's batches into steps, and keeps Accelerate's view of its loaders right.
+"""Groups a loader's batches into steps, and keeps Accelerate's end-of-loader flag correct.
 
 Accelerate acts on whether the running loop is at its loader's last batch: `accumulate` then ends
-the step early, and `gather_for_metrics` drops the padding. The job reads its items ahead.
+the step early, and `gather_for_metrics` drops the padding. The job reads its items ahead, so the
+flag would be set too early.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ def _is_at_end() -> bool:
 
 
 class Batched(Generic[T]):
-    """Lists of `size` consecutive values. The last one of a pass may be shorter."""
+    """An iterable over lists of `size` consecutive values. A pass's last list may be shorter."""
 
     def __init__(self, values: Iterable[T], size: int) -> None:
         if size < 1:
@@ -35,7 +36,7 @@ class Batched(Generic[T]):
         return math.ceil(len(self._values) / self._size)
 
     def __iter__(self) -> Iterator[list[T]]:
-        was_at_end = _is_at_end()  # of an enclosing loop's loader
+        was_at_end = _is_at_end()  # An enclosing loop's loader may be at its end.
         group = []
         for value in self._values:
             group.append(value)
@@ -52,7 +53,8 @@ def by_index(
 ) -> tuple[Callable[[int], R], list[T]]:
     """Returns a function of an item's index, and the items of `source`.
 
-    Only the last item sees the end of a loader: of `source`, or of the training loop's."""
+    Only the last item sees Accelerate's `end_of_dataloader`, whether the loader is `source` or the
+    training loop's loader."""
     items = list(source)
     module = sys.modules.get("accelerate.data_loader")
     if module is None:

@@ -1,4 +1,7 @@
-"""Starts a loader's own iterators: anew, at a cursor, or with restored workers."""
+"""Starts a pass over a loader: from the beginning, at a cursor, or with restored workers.
+
+A *cursor* is a `state_dict` of the loader or its data set, which says how far a pass has got.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from .streams import is_stream, note_pass
 
 
 class PassStarter:
-    """Knows how the loaders of torch and of torchdata begin a pass."""
+    """Begins the passes of one of torch's or torchdata's loaders."""
 
     def __init__(self, loader: Callable[[], Any], iterate: Original) -> None:
         """`loader` is a weak reference, and `iterate` the loader's original `__iter__`."""
@@ -22,22 +25,24 @@ class PassStarter:
         self._iterate = iterate
         self.is_kept = False  # whether the script has passed the loader to `job.keep`
         self._has_cursor = False  # whether the next pass begins at a cursor
-        self.worker_states: list[bytes] | None = None  # at the start of the latest pass
-        self.first_random: randomness.State | None = None  # from which the workers got seeds
+        # `worker_states` has the persistent workers' states at the start of the latest pass.
+        self.worker_states: list[bytes] | None = None
+        # `first_random` is the random state from which the persistent workers got their seeds.
+        self.first_random: randomness.State | None = None
         self._probes = weakref.WeakKeyDictionary[object, WorkerProbe]()  # by the loader's iterator
 
     def stateful_source(self) -> Any:
         """Returns the loader or data set whose `state_dict` tells how far a pass has got, or None.
 
-        Such a state lacks the random state of loader workers. With those, it is trusted only if the
-        script keeps the loader."""
+        Such a state lacks the random state of loader workers. With loader workers, the state is
+        therefore trusted only if the script keeps the loader."""
         loader = self._loader()
         if hasattr(loader, "load_state_dict"):
             return loader if self.is_kept or not loader.num_workers else None
         return loader.dataset if is_stream(loader.dataset) and not loader.num_workers else None
 
     def load_cursor(self, cursor: StateDict) -> None:
-        """Makes the next pass, and no later one, begin at a `state_dict` of `stateful_source`."""
+        """Makes only the next pass begin at `cursor`, a `state_dict` of `stateful_source`."""
         self.stateful_source().load_state_dict(cursor)
         self._has_cursor = bool(cursor)
 
@@ -50,7 +55,7 @@ class PassStarter:
         return bool(vars(self._loader()).get("_initial_iter_for_state_dict"))
 
     def unprime(self) -> None:
-        """Makes the next pass an ordinary one."""
+        """Undoes the setup that `is_primed` detects, so that the next pass starts afresh."""
         if self.is_primed():
             self._loader().next_iter_state = None
             self.restart_workers(None)
@@ -63,7 +68,8 @@ class PassStarter:
         note_pass(loader.dataset, has_cursor)
         if not loader.persistent_workers:
             return self._iterate(loader)
-        if loader._iterator is not None:  # It has no probe if `state_dict` has made it.
+        # An iterator that torchdata's `state_dict` has made has no probe.
+        if loader._iterator is not None:
             probe = self._probes.get(loader._iterator)
             iterator = self._iterate(loader)
             self.worker_states = probe.collect() if probe else None

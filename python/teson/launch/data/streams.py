@@ -1,7 +1,7 @@
-"""Keeps a seek in a `datasets.IterableDataset` from affecting its later epochs.
+"""Keeps a seek in a `datasets.IterableDataset` from affecting the data set's later epochs.
 
-Such a stream begins every pass at the last state that it has loaded. A restart that seeks in one
-must undo that, or all later epochs would lose their first rows.
+Such a stream begins every pass at the last state that it has loaded. A restart that seeks in a
+stream must clear that state, or all later epochs would lose their first rows.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _sought = weakref.WeakSet[object]()
 
 
 def is_stream(dataset: object) -> bool:
-    """Whether it is a `datasets.IterableDataset`."""
+    """Whether `dataset` is a `datasets.IterableDataset`."""
     return type(dataset).__module__ == "datasets.iterable_dataset"
 
 

@@ -16,7 +16,7 @@ T = TypeVar("T")
 _FIRST_ENTRIES = 8
 _ENTRIES_MAX = 64
 
-_RandomStates = dict[int, object]  # of some global generators, by their index in randomness.State
+_RandomStates = dict[int, object]  # some global generators' states, by index in randomness.State
 _Entry = tuple[_RandomStates, StateDict]  # the random and shared state with which a call began
 
 
@@ -33,21 +33,22 @@ def _set_generators(states: _RandomStates) -> None:
 
 
 class Tape:
-    """Counts an iterator's calls, and records the state that is needed to repeat them.
+    """Counts an iterator's calls, and records the state that is needed to repeat the calls.
 
     A call depends on the global random number generators, and on the `shared` state. If other code
-    has changed them since the previous call, the tape gets an entry with the state before the call.
-
-    If that happens all the time, only the first and the latest entries stay. They are enough for a
-    shuffle and for augmentations; the values that a restart ends with are checked in any case."""
+    has changed either since the previous call, the tape gets an entry with the state before the
+    call. If that happens all the time, only the first and the latest entries stay. These entries
+    are enough for a shuffle and for augmentations, and the values that a restart ends with are
+    checked in any case."""
 
     def __init__(self, shared: Stateful) -> None:
         self.calls = 0
-        self.recorded_calls = 0  # that this worker repeats from another's tape
+        self.recorded_calls = 0  # the number of calls to repeat from a saved tape
         self.is_repeatable = True
         self._shared = shared
         self._entries: dict[int, _Entry] = {}  # by the number of the call
-        # The previous call has left this state, in the generators that it drew from.
+        # The next two fields have the state that the previous call has left, in the generators that
+        # the call drew from and in `shared`.
         self._left: _RandomStates = {}
         self._left_shared: StateDict = {}
         self._latest: dict[int, _Entry] = {}  # the entry for the last call, needed or not
@@ -95,7 +96,7 @@ class Tape:
         return function()
 
     def pause(self) -> None:
-        """Says that other code will run before the next repeated call."""
+        """Remembers the random state, since other code will run before the next repeated call."""
         self._left, _ = self._everything()
 
     def _everything(self) -> _Entry:
@@ -110,7 +111,7 @@ class Tape:
             self._entries |= {n: old for n, old in self._latest.items() if not are_equal(old, now)}
 
     def _record(self, drawn: _RandomStates, shared: StateDict) -> None:
-        """Adds an entry, unless this call began with the state that the previous one has left."""
+        """Adds an entry, unless this call began with the state that the previous call left."""
         self._latest = {self.calls: (drawn, shared)}
         left = {index: self._left.get(index) for index in drawn}, self._left_shared
         if not are_equal((drawn, shared), left):
@@ -147,7 +148,7 @@ class TapedIterator:
         return next(self.source)
 
     def advance(self, calls: int) -> None:
-        """Discards values until the tape has so many calls."""
+        """Discards values until the tape has counted `calls` calls."""
         for remaining in reversed(range(calls - self.tape.calls)):
             with contextlib.suppress(StopIteration):
                 next(self)
@@ -161,11 +162,11 @@ class TapedIterator:
         return self.tape.call(self.fetch)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("send", "throw"):  # The tape has no record of what they pass.
+        if name in ("send", "throw"):  # The tape does not record what these methods pass in.
             self.tape.is_repeatable = False
         return getattr(object.__getattribute__(self, "source"), name)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.source.__reduce_ex__(protocol)
 
-    __class__ = property(lambda self: type(self.source))  # for isinstance
+    __class__ = property(lambda self: type(self.source))  # `isinstance` sees the source's class.

@@ -16,21 +16,22 @@ from fnmatch import fnmatchcase
 from types import ModuleType
 from typing import Any
 
-UNKNOWN: Any = object()  # a value that exists only once the block runs
+UNKNOWN: Any = object()  # This marker stands for a value that exists only once the block runs.
 
 
 class Effect(enum.Enum):
     """What a known function does."""
 
-    WAITS = enum.auto()  # for the other ranks
-    NEEDS_ALL = enum.auto()  # It is a collective call of the job.
+    WAITS = enum.auto()  # The function waits for the other ranks.
+    NEEDS_ALL = enum.auto()  # The function is a collective call of the job.
     CHANGES_MODEL = enum.auto()
-    CONFIGURES = enum.auto()  # the process or an object, where the census may not see the change
-    MUTATES = enum.auto()  # the object whose method it is
+    # The function configures the process or an object, where the census may not see the change.
+    CONFIGURES = enum.auto()
+    MUTATES = enum.auto()  # The method changes its own object.
     LOGS = enum.auto()
     WRITES = enum.auto()
     MAKES_FOLDER = enum.auto()
-    COMPUTES = enum.auto()  # It has no effect that matters.
+    COMPUTES = enum.auto()  # The function has no effect that matters.
 
 
 _CONTAINER_METHODS = "append extend insert add update setdefault pop clear"
@@ -94,13 +95,13 @@ def _look_up(owners: frozenset[str], name: str) -> Effect | None:
 
 
 def _owners_of(receiver: Any, name: str) -> list[str]:
-    """Returns the libraries and classes that give `receiver` an attribute of this name."""
+    """Returns the libraries and classes that give `receiver` the attribute `name`."""
     if receiver is UNKNOWN:
         return ["unknown"]
     if issubclass(type(receiver), ModuleType):
         return [receiver.__name__.partition(".")[0]]
     classes = list((receiver if isinstance(receiver, type) else type(receiver)).__mro__[:-1])
-    # If no class defines it, the receiver forwards the call, as a PeftModel does.
+    # If no class defines the name, the receiver forwards the call, as a PeftModel does.
     classes = [cls for cls in classes if name in vars(cls)] or classes
     return [each for c in classes for each in (_library_of(c), f"{_library_of(c)}.{c.__name__}")]
 
@@ -124,13 +125,15 @@ def _value_of(node: ast.expr, variables: dict[str, Any]) -> Any:
     owner = _value_of(node.value, variables)
     submodules = inspect.getattr_static(owner, "_modules", None)
     if isinstance(node, ast.Subscript):
-        # Without a constant key, the first entry stands for all. A missing one is taken for a list.
+        # Without a constant key, the first entry stands for all entries. An empty container is
+        # assumed to hold lists.
         entries = dict(enumerate(owner[:1])) if type(owner) is list else submodules or owner
         if not issubclass(type(entries), dict):
             return UNKNOWN
         first: object = next(iter(dict.values(entries)), [])
         return dict.get(entries, getattr(node.slice, "value", None), first)
-    if issubclass(type(owner), ModuleType):  # A lazy package stands for what it has not loaded.
+    # A lazy package stands in for an attribute that it has not loaded yet.
+    if issubclass(type(owner), ModuleType):
         return vars(owner).get(node.attr, owner)
     value = inspect.getattr_static(owner, node.attr, UNKNOWN)
     if value is UNKNOWN and type(submodules) is dict:

@@ -1,7 +1,8 @@
-"""What a script gets when it asks for its rank, or whether it is the main process.
+"""Provides the values that a script gets for its rank, and for `is_main_process`.
 
-The values are decided only when a statement branches on them, so stored ones stay right when the
-main process changes. Workers then differ only until that statement's block ends.
+A *guard* is a statement that branches on such a value, as `if rank == 0:` does. A value is decided
+only at a guard, so a stored value stays right when the main process changes. Workers then differ
+only until the guard's block ends.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from .blocks import GuardedBlock, Kind, find_block
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
 
-# As in `get_rank() == 0` and `in (-1, 0)`.
+# This pattern matches code such as `get_rank() == 0` and `in (-1, 0)`.
 _WITH_ZERO = re.compile(r"(?i)rank\S*[])] ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
 _VARIABLE_WITH_ZERO = re.compile(r"([\w.]+) ?[=!]= ?0\b")
 _TRUE_EVERYWHERE = (
@@ -43,15 +44,17 @@ _REPEATED_LATER = (
     "is in a loop, where the other workers skip it, but {}, on which all must agree. They will "
     "run it too after a rollback. If the run fails instead, start it again"
 )
-_answers: list[bool | None] = []  # of the enclosing blocks; None: the guards decide
-_listeners: list[Callable[[], None]] = []  # They hear of each such answer.
+# `_answers` has the fixed answer of each enclosing block. None lets each guard decide.
+_answers: list[bool | None] = []
+# The last listener is called before a guard gets a fixed answer.
+_listeners: list[Callable[[], None]] = []
 _between_barriers: list[ExitStack] = []
 _warned: set[tuple[str, str]] = set()
 _was_noted = functools.cache(os.path.exists)  # A loop must not ask the file system in every step.
 
 
 class _Lazy(int, ProcessRole):
-    """As a number and in copies, it is what a single process has."""
+    """An int that, in arithmetic and in copies, has the value of a single process."""
 
     per_host: bool
 
@@ -65,7 +68,7 @@ class _Lazy(int, ProcessRole):
 
 
 class IsMain(_Lazy):
-    """A bool that has its value on the main process, and the opposite on the others."""
+    """A bool that has its value on the main process, and the opposite value on other workers."""
 
     def __bool__(self) -> bool:
         return _is_main(caller(), self.per_host) == bool(self.real)
@@ -75,7 +78,7 @@ class IsMain(_Lazy):
 
 
 def _compares_rank_with_zero(frame: FrameType) -> bool:
-    """Whether the frame's line does. A variable is a rank if it holds one."""
+    """Whether the frame's line compares a rank, or a variable that holds a Rank, with 0."""
     line = source_line(frame)
     for variable in _VARIABLE_WITH_ZERO.findall(line):
         with suppress(Exception):
@@ -85,7 +88,7 @@ def _compares_rank_with_zero(frame: FrameType) -> bool:
 
 
 def _comparison(name: str) -> Any:
-    """Returns the operator `name`, whose result is a guard if it tells rank 0 from the others."""
+    """Returns the operator `name`, whose result is an IsMain if it singles out rank 0."""
 
     def compare(self: Rank, other: object) -> Any:
         if type(other) is int:
@@ -113,7 +116,7 @@ class Rank(_Lazy):
 
 
 class RankText(str, ProcessRole):
-    """The variable's text, which compares as its rank does."""
+    """The text of RANK or LOCAL_RANK, which compares as its Rank does."""
 
     rank: Rank
     __hash__ = str.__hash__
@@ -129,7 +132,7 @@ class RankText(str, ProcessRole):
 
 
 def plain(value: Any) -> Any:
-    """Returns the value with ordinary numbers for ranks, which safe loaders would refuse."""
+    """Replaces ranks and flags in `value` by plain values, which safe loaders accept."""
     if type(value) in (dict, list, tuple):
         old = list(value.values() if type(value) is dict else value)
         if not all(map(operator.is_, old, new := list(map(plain, old)))):
@@ -139,7 +142,7 @@ def plain(value: Any) -> Any:
 
 @contextmanager
 def answering(is_main: bool | None) -> Iterator[None]:
-    """Fixes the answer for a callback. With None, its guards work as the script's own do."""
+    """Fixes the answer of guards within the block. With None, guards work as in the script."""
     _answers.append(is_main)
     try:
         yield
@@ -193,7 +196,7 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
 
 
 def _explain(frame: FrameType, reason: str, place: str, text: str = _TRUE_EVERYWHERE) -> None:
-    """Tells the user once about a guard of their own."""
+    """Prints, once for each guard in the user's own code, how the guard is treated."""
     if is_user_file(frame.f_code.co_filename) and (place, text) not in _warned:
         _warned.add((place, text))
         print(f"teson: the guard at {place} {text.format(reason)}")
@@ -208,7 +211,8 @@ def _enter(
     others_wait = has_effects and not turns.is_in_loop(runner)
     stack = ExitStack()
     is_main = stack.enter_context(turns.turn(per_host, waits=has_effects))
-    for call in () if is_main or has_joined else block.folders:  # Their names may have the time.
+    # A folder's name may contain the time, so each worker creates its own folders.
+    for call in () if is_main or has_joined else block.folders:
         with suppress(Exception):
             eval(call, frame.f_globals, frame.f_locals)
 
@@ -217,7 +221,8 @@ def _enter(
     note = notes.path_of((place, block.calls, others_wait), per_session=False)
     is_noted = note.exists() if others_wait else _was_noted(note)
     is_repeated = bool(block.reason) or is_noted
-    if not has_joined and (wandb := sys.modules.get("wandb")):  # Any worker may write to it later.
+    # Any worker may later log to the W&B run.
+    if not has_joined and (wandb := sys.modules.get("wandb")):
         is_repeated |= any(frame.f_globals.get(c.split(".")[0]) is wandb for c in block.calls)
 
     def on_change(reason: str, is_kept: bool = False) -> None:
@@ -257,7 +262,7 @@ def _enter(
 
 
 def _may_change_state(frame: FrameType, block: GuardedBlock) -> bool:
-    """In the user's code, a method that is named like a logger's may do anything."""
+    """Whether the block may change state. In user code, even a logger-like method may do so."""
     if block.kind != Kind.LOGS:
         return True
     return is_user_file(frame.f_code.co_filename) and set(block.calls) != {"print"}
@@ -266,7 +271,7 @@ def _may_change_state(frame: FrameType, block: GuardedBlock) -> bool:
 def _close_after(
     frame: FrameType, block: GuardedBlock, stack: ExitStack, on_line: Callable[[], None]
 ) -> None:
-    """Traces the frame, and closes `stack` when it leaves the block's lines."""
+    """Traces the frame, and closes `stack` when execution leaves the block's lines."""
     outer = (sys.gettrace(), frame.f_trace)
     raised = None
 

@@ -1,7 +1,8 @@
 """Turns the script's reads of RANK and LOCAL_RANK into main-process guards.
 
-The variables stay unset, or libraries would start a process group. A special string in their place
-would not survive `int()`, so the expressions that read them are replaced when a module is compiled.
+The variables stay unset, or libraries would start a process group. A special string as their value
+would not survive `int()`, so the expressions that read the variables are replaced when a module is
+compiled.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from importlib.machinery import SourceFileLoader
 
 _READERS = ("int", "get", "getenv")
-# It matches the output of ast.unparse, such as `int(os.getenv('LOCAL_RANK', '0'))`.
+# This pattern matches the output of ast.unparse, such as `int(os.getenv('LOCAL_RANK', '0'))`.
 _READ = re.compile(
     r"(int\()?(?:os\.)?(?:environ(?:\.get)?|getenv)[(\[]'(LOCAL_)?RANK'(?:, '?(0|-1)'?)?[)\]]+"
 )
@@ -59,7 +60,7 @@ def compile_source(source: bytes, path: str) -> CodeType:
 
 
 def install(package: str) -> None:
-    """Compiles the user's modules and the `package`'s with `compile_source`."""
+    """Makes imports compile the user's modules and those of `package` with `compile_source`."""
 
     @PYTHON.wrap("importlib.machinery:SourceFileLoader.get_code")
     def get_code(original: Original, loader: SourceFileLoader, name: str) -> object:

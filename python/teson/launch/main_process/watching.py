@@ -17,18 +17,20 @@ from teson.launch.state.values import Digests
 from teson.launch.step.rounds import is_power_of_two
 from teson.launch.step.runner import StepRunner
 
-# It gets what the block has changed, and whether the workers' kept state now differs.
+# The callback gets a phrase on the block's changes, and whether the kept state has changed.
 OnChange = Callable[[str, bool], None]
 
 
 class BlockWatch:
-    """A context around one visit of the block of `frame`.
+    """A context manager around one visit of the guarded block in `frame`.
 
-    It calls `on_change` if the block changes an object, which may make the block's `note`. Without
-    a note, the other workers skip the block, and so its random numbers are given back.
+    The watch calls `on_change` if the block changes an object, and `on_change` may create the
+    block's `note`. Without a note, the other workers skip the block, so the random state is
+    restored afterwards.
 
-    A census is costly, so it begins only at a line that 1, 2, 4 and so on visits have reached. The
-    body of `if rank == 0 and step == 100` is thus observed, although its guard is nothing new."""
+    A census is costly, and so begins only on a line's visits 1, 2, 4 and so on. Visits are counted
+    by line, so the body of `if rank == 0 and step == 100` is observed although the guard has often
+    been evaluated."""
 
     def __init__(
         self,
@@ -46,7 +48,7 @@ class BlockWatch:
         self._on_change = on_change
         self._census = Census(lambda: script_roots(runner.registry))
         self._tests = tests
-        self._lines: set[int] = set()  # that this visit has reached
+        self._lines: set[int] = set()  # the lines that this visit has reached
         self._kept_before: Digests = {}
         self._random_state = randomness.get_state()
         self._tracker_count = len(process.worker().leader_listeners)
@@ -56,9 +58,10 @@ class BlockWatch:
         return self
 
     def on_line(self) -> None:
-        """The frame is about to run a line of the block."""
+        """Is called before the frame runs a line of the block, and may begin the census."""
         line = self._frame.f_lineno
-        # After a statement it is too late, since the block may undo what that has changed.
+        # A census must not begin after a statement, since the block may undo that statement's
+        # change, and the undoing would look like a change.
         if not self._on_change or line in self._lines or not self._lines <= self._tests:
             return
         self._lines.add(line)
@@ -90,14 +93,19 @@ class BlockWatch:
             randomness.set_state(self._random_state)
 
     def _kept_state(self) -> Digests:
-        """Returns what the workers compare in a loop. A sharded worker cannot take that alone."""
+        """Returns the kept state's digests, or {} outside loops and under sharding.
+
+        A sharded worker cannot compute the digests alone."""
         if self._runner.sharding or len(self._runner.script.position.frames) == 1:
             return {}
         return self._runner.registry.fingerprint()
 
     def _matters(self, holder: Holder) -> bool:
-        """Whether the other workers need this change. blocks.py knows which of the frame's
-        variables are read later, and saving a model updates its config."""
+        """Whether the other workers need this change.
+
+        The frame's variables are left to blocks.py, which knows whether later code reads them.
+        Objects of compat.SETS_ITSELF_UP count only for their weights, since saving a transformers
+        model updates the model's config."""
         if holder.value is self._frame.f_globals or type(holder) in (Locals, Cursor):
             return False
         is_weight = type(holder) is Array or holder.key in ("_modules", "_parameters", "_buffers")

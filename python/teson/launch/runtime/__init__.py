@@ -1,1 +1,1 @@
-"""The worker process: its native library, output, random number generators and heap."""
+"""Manages a worker's process: the native library, files, output, random numbers and heap."""

@@ -13,7 +13,7 @@ _skipped: set[str] = set()
 
 @contextmanager
 def tolerating_errors(check: str, consequence: str) -> Iterator[None]:
-    """Turns an exception in the block into a warning, unless it is a Refusal."""
+    """Turns any exception in the block, other than a Refusal, into a warning."""
     try:
         yield
     except Refusal:

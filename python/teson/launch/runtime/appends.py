@@ -1,6 +1,7 @@
 """Finds the files to which a script appends without a guard, and so once for each worker.
 
-The extra lines are not dropped, since a script may read them back before the leader has written.
+The duplicate lines are not dropped, since a script may read its lines back before the leader has
+written them.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from .call_site import is_scripts_call
 
 
 class Appends:
-    """Divides a worker's time into stretches, and tells what it has appended in each."""
+    """Divides a worker's time into *stretches*, and finds the files that grow in each stretch."""
 
     def __init__(self) -> None:
-        self._sizes: dict[str, int] = {}  # of the files opened in this stretch, before that
-        self._offsets: dict[tuple[int, str], int] = {}  # of those still open, with descriptors
+        self._sizes: dict[str, int] = {}  # the initial sizes of the files opened in this stretch
+        # `_offsets` has the offset of each file that is still open, by descriptor and path.
+        self._offsets: dict[tuple[int, str], int] = {}
 
     def note(self, event: FileEvent) -> None:
         if event.change == Change.AMEND and is_scripts_call():
@@ -35,9 +37,10 @@ class Appends:
             if self._follow(descriptor, path) > earlier:
                 grown.append(path)
 
-        # An open file may grow by the leader's guarded writes, so only its own offset counts.
+        # The leader's guarded writes may also grow a file, so an open file is judged by this
+        # process's own offset.
         for descriptor in map(int, os.listdir("/proc/self/fd") if opened else ()):
-            with suppress(OSError):  # It has been closed meanwhile.
+            with suppress(OSError):  # The descriptor may have been closed meanwhile.
                 path = os.readlink(f"/proc/self/fd/{descriptor}")
                 if opened.pop(path, None) is not None:
                     self._follow(descriptor, path)

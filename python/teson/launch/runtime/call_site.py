@@ -17,12 +17,12 @@ from teson.program import LIBRARY
 
 _LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{LIBRARY.parent}/", "<")
 _ADAPTED = "teson torch transformers accelerate peft trl tqdm yaml dataclasses json".split()
-# These change files on behalf of their callers.
+# These libraries change files on behalf of their callers.
 _OPENERS = frozenset("teson codecs gzip logging pathlib shutil jsonlines numpy pandas".split())
 
 
 def is_adapted(frame: FrameType) -> bool:
-    """Whether the frame runs a library that must believe that it is the only process."""
+    """Whether the frame runs a library that must see a single process, such as transformers."""
     return str(frame.f_globals.get("__name__")).partition(".")[0] in _ADAPTED
 
 
@@ -35,8 +35,9 @@ def is_user_file(file: object) -> bool:
 
 @functools.cache
 def _is_installed_elsewhere(file: str) -> bool:
-    """Whether `pip install --target` has put it there, or it is in a checkout of a library that
-    Tesón adapts. Any other checkout may be the user's own project, also if it is installed."""
+    """Whether `file` is from `pip install --target`, or from a checkout of an adapted library.
+
+    Any other checkout may be the user's own project, even if the checkout is installed."""
     for folder in Path(file).absolute().parents:
         if folder.name in _ADAPTED and (spec := find_spec(folder.name)):
             if spec.origin == str(folder / "__init__.py"):
@@ -48,7 +49,7 @@ def _is_installed_elsewhere(file: str) -> bool:
 
 @functools.cache
 def _installed_in(folder: Path) -> str:
-    """Returns pip's lists of the files that it has installed there. Each line begins with one."""
+    """Returns pip's RECORD files for `folder`. Each line begins with an installed file's path."""
     records = folder.glob("*.dist-info/RECORD") if str(folder) in sys.path else ()
     return "".join("\n" + each.read_text(errors="replace") for each in records)
 

@@ -1,4 +1,4 @@
-"""Shows a script one GPU, which it then finds as "cuda:0", also with device_map="auto"."""
+"""Makes one GPU visible to each worker, so that "cuda:0" and device_map="auto" just work."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ _VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVIC
 
 
 def show_one_gpu(worker: Process) -> None:
-    """Hides all GPUs but the least used one, or all of them if the job runs on CPUs.
+    """Hides all GPUs but the least used GPU, or all GPUs if the job runs on CPUs.
 
-    Ties go by rank, so that equal shards sit on the same network rail."""
+    Ties are broken by rank, so that the same shard of each replica sits on the same network rail.
+    """
     if worker.settings["train.device"] != "cuda":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
-        os.environ.pop("HIP_VISIBLE_DEVICES", None)  # It would take precedence.
+        os.environ.pop("HIP_VISIBLE_DEVICES", None)  # This variable would take precedence.
         return
     import torch
 
@@ -35,7 +36,9 @@ def show_one_gpu(worker: Process) -> None:
     else:
         variable = "CUDA_VISIBLE_DEVICES"
         count = torch.cuda._device_count_nvml()
-    if count < 0:  # With MIG or without amdsmi only the runtime knows, and it reads variables once.
+    # With MIG or without amdsmi, only the GPU runtime knows the count. The runtime reads the
+    # variables only once, so a child process asks.
+    if count < 0:
         code = "import torch; print(torch.cuda.device_count())"
         count = int(subprocess.check_output([sys.executable, "-c", code]).split()[-1])
 
@@ -50,13 +53,13 @@ def show_one_gpu(worker: Process) -> None:
         names = names[first:] + names[:first]
         texts = (ctypes.c_char_p * count)(*(name.encode() for name in names))
         os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
-        os.environ["CUDA_VISIBLE_DEVICES"] = os.environ[variable]  # vLLM refuses a difference.
+        os.environ["CUDA_VISIBLE_DEVICES"] = os.environ[variable]  # vLLM requires equal values.
         _keep_choice(worker.pid)
 
 
 @contextmanager
 def no_gpu_yet(worker: Process) -> Iterator[None]:
-    """Surrounds a standby's imports. It exits if they start CUDA, which would settle its GPU."""
+    """Surrounds a standby's imports. Exits if an import starts CUDA, which would fix the GPU."""
     if worker.settings["train.device"] != "cuda":
         show_one_gpu(worker)
         yield
@@ -77,7 +80,7 @@ def no_gpu_yet(worker: Process) -> Iterator[None]:
     os.environ.update(meanwhile)
     with compat.TORCH_GPU.wrapping("torch._C:_cuda_init", give_up):
         yield
-    # This fails unless the driver has been initialized.
+    # `cuDeviceGetCount` fails unless the driver has been initialized.
     if ctypes.CDLL("libcuda.so.1").cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0:
         give_up()
     for name in meanwhile:
@@ -88,7 +91,7 @@ def no_gpu_yet(worker: Process) -> Iterator[None]:
 def _keep_choice(pid: int) -> None:
     """Ignores the script's own choice of GPUs, with a message.
 
-    Once the runtime has read the variables, the script may change them for its children."""
+    Once CUDA is initialized, the script may change the variables for its child processes."""
     import torch
 
     chosen = dict(os.environ)

@@ -1,7 +1,7 @@
-"""Keeps the heap of a sharded worker close to what is in use.
+"""Keeps the heap of a sharded worker close to the memory that is in use.
 
-Other workers never return memory, since each page that is taken again costs a fault. Whoever shards
-is shorter of memory than of that time.
+Unsharded workers never return memory to the system, since each page that is taken again costs a
+page fault. A job that shards needs the memory more than that time.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _LARGE_BYTES = 32 << 20
 
 
 def map_large_blocks() -> None:
-    """Logits and embeddings would leave holes that smaller tensors then cut up."""
+    """Makes malloc use mmap for large blocks, since logits and embeddings fragment the heap."""
     _libc.mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
     _libc.mallopt(_M_MMAP_MAX, 1 << 16)
 
 
 class HeapTrimmer:
-    """Returns freed activations, four times at most, while a gradient of `size` bytes arrives."""
+    """Trims the heap of freed activations, up to four times while `size` gradient bytes arrive."""
 
     def __init__(self, size: int) -> None:
         self._interval = max(size // 4, _LARGE_BYTES)

@@ -1,8 +1,8 @@
 """Intercepts Python's functions that open, remove and rename files.
 
 A replay (read_only.py), repeated code (repeats.py) and a trial (open_logs.py) each decide what
-becomes of such a call. They may nest, and the innermost one sees a call first. Code that only
-needs to hear of changes uses common/file_events.py.
+becomes of such a call. Interceptions may nest, and the innermost wrapper sees a call first. Code
+that only needs to observe changes uses common/file_events.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _CHANGES = "shutil:rmtree os:remove os:unlink os:rmdir os:link os:symlink os:ren
 def intercepting(
     on_open: Original, on_change: Original | None = None, **in_os: Original
 ) -> Iterator[None]:
-    """Passes calls to these wrappers for the length of a block. Each gets the original first.
+    """Passes calls to the wrappers during a block. A wrapper's first argument is the original.
 
     `on_open` wraps `open`, and `on_change` the functions that remove, link or rename. `in_os` has
     wrappers for further functions of `os`, by name."""

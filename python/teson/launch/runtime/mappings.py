@@ -1,7 +1,7 @@
-"""Keeps code that only runs again from writing to a spared file through `numpy.memmap`.
+"""Keeps repeated code from writing to a spared file (see repeats.py) through `numpy.memmap`.
 
-The script holds on to such an array, so its pages are exchanged at the same address: they are
-private while the file is spared, and the file's own afterwards.
+The script holds on to such an array, so the array is remapped at the same address: the mapping is
+private while the file is spared, and shared with the file afterwards.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import os
 import weakref
 from typing import Any, Callable
 
-_MAP_FIXED = 0x10  # Python's mmap does not export it.
-detached = weakref.WeakValueDictionary[int, Any]()  # arrays, by their ids
+_MAP_FIXED = 0x10  # Python's `mmap` module lacks this constant.
+detached = weakref.WeakValueDictionary[int, Any]()  # the arrays of spared files, by id
 
 
 def attach(is_spared: Callable[[object], bool]) -> None:
@@ -31,7 +31,7 @@ def remap(array: Any, sharing: int) -> None:
     lead = array.offset % mmap.ALLOCATIONGRANULARITY
     end = array.offset + array.nbytes
     with open(os.open(array.filename, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
-        if os.path.getsize(array.filename) < end:  # A later stage has made a smaller one.
+        if os.path.getsize(array.filename) < end:  # A later stage has made the file smaller.
             file.truncate(end)
         result = ctypes.CDLL(None).mmap(
             ctypes.c_void_p(array.ctypes.data - lead),

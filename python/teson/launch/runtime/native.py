@@ -1,4 +1,4 @@
-"""The C interface of python/script.cpp. It does not import torch, which is slow."""
+"""Declares the C interface of python/script.cpp for ctypes, without the slow import of torch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ctypes import c_void_p as c_pointer
 
 
 class Item(ctypes.Structure):
-    """train::Item."""
+    """The layout of train::Item in C++."""
 
     _fields_ = [
         ("index", c_size_t),
@@ -31,7 +31,7 @@ class Item(ctypes.Structure):
 
 
 class StepMetrics(ctypes.Structure):
-    """train::StepMetrics."""
+    """The layout of train::StepMetrics in C++."""
 
     _fields_ = [
         ("loss", c_double),
@@ -67,7 +67,7 @@ class WorkerStatus(ctypes.Structure):
     ]
 
 
-# The members of TesonScript, in its order. Each calls the method of Quorum that has its name.
+# These are the members of TesonScript, in order. Each calls the Quorum method of the same name.
 CALLBACKS = {
     "on_compute": CFUNCTYPE(None, POINTER(Item)),
     "on_take_gradient": CFUNCTYPE(None, c_pointer, POINTER(StepMetrics)),
@@ -88,7 +88,7 @@ class Script(ctypes.Structure):
     _fields_ = list(CALLBACKS.items())
 
 
-# The members of cuda::TorchCalls, in its order. A stream is a pointer.
+# These are the members of cuda::TorchCalls, in order. A stream is passed as a pointer.
 TORCH_CALLS = {
     "current_stream": CFUNCTYPE(c_pointer),
     "new_stream": CFUNCTYPE(c_pointer, c_bool),

@@ -1,7 +1,8 @@
-"""Sends what a script prints to the controller, so that its terminal shows each line once.
+"""Sends what a script prints to the controller, so that the terminal shows each line once.
 
-All workers print the same outside items, so only the leader sends that. The others hold on to their
-latest lines, in case the leader dies before it has sent them. Every worker's log has its own.
+Outside items, all workers print the same lines, so only the leader sends these lines. The other
+workers hold on to their latest lines, in case the leader dies before sending. Each worker's log
+file has all of that worker's lines.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Output:
         # This is a job::PrintedLine::Place: the incarnation, the rounds so far, and lines since.
         self._place = [0, 0, 0]
         self._held: collections.deque[_Line] = collections.deque(maxlen=_HELD_MAX)
-        self._in_item: bool | None = False  # None: in an audit
+        self._in_item: bool | None = False  # None means that the item is an audit.
         self.is_replaying = False
         self._streams = _Tee(sys.stdout, self, False), _Tee(sys.stderr, self, True)
         sys.stdout, sys.stderr = self._streams
@@ -47,7 +48,7 @@ class Output:
             stream.end_line()
 
     def move_on(self, incarnation: int, rounds: int, leads: bool) -> None:
-        """Notes the job's progress. A new leader sends its held lines, and others drop old ones."""
+        """Notes the job's progress. A leader sends held lines, and other workers drop old lines."""
         self._speaks = leads
         while self._held and (leads or self._held[0].place[1] + 1 < rounds):
             line = self._held.popleft()
@@ -58,7 +59,7 @@ class Output:
 
     @contextmanager
     def item(self, is_audit: bool) -> Iterator[None]:
-        """Surrounds an item, whose lines this worker sends itself, unless it is only an audit."""
+        """Surrounds an item. This worker sends the item's lines itself, except in an audit."""
         self._in_item = None if is_audit else True
         try:
             yield
@@ -114,7 +115,7 @@ class _Tee:
         with suppress(OSError):  # A full disk costs lines of the log, and not the worker.
             self._stream.write(text)
         *lines, rest = (self._open_line + text).split("\n")
-        # Of a progress bar, only the last state is shown.
+        # Only the last state of a progress bar is shown.
         start = rest.rstrip("\r").rfind("\r") + 1
         self._open_line = rest[start:][:_LINE_MAX]
         for line in lines:

@@ -1,6 +1,6 @@
-"""Lets a restart read back what it writes to a spared file (see repeats.py).
+"""Lets a restarted worker read back what it writes to a spared file (see repeats.py).
 
-If the run has rewritten such a file, the real one may hold a later stage's data, so the restart
+If the run has rewritten such a file, the real file may hold a later stage's data, so the restart
 works on a private copy. A file that was written only once gets no copy, which a restart might fill
 from untrained weights. For the same reason, a copy replaces the real file only if the checkpoint
 shows that the file had the copy's contents at the saved step.
@@ -23,13 +23,13 @@ from teson.launch import FilePath
 PathRule = Callable[[str], bool]  # selects files by their path
 _SAMPLES = 16
 _SAMPLE_BYTES = 16 << 10
-_copies: dict[str, str] = {}  # by real path
+_copies: dict[str, str] = {}  # the copies' paths, by the real file's path
 _rules: list[PathRule] = []
 
 
 @contextmanager
 def keeping(is_rewritten: PathRule) -> Iterator[None]:
-    """Allows copies of the files that `is_rewritten` selects, and deletes them after the block."""
+    """Allows copies of the files that `is_rewritten` selects, and deletes the copies at the end."""
     _rules.append(is_rewritten)
     try:
         yield

@@ -1,4 +1,4 @@
-"""This process as a worker of `teson launch`, as far as that needs no torch."""
+"""Connects a worker of `teson launch` to the controller, without importing torch."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from .call_site import is_internal
 from .output import Output
 from .results import Results
 
-# `teson launch --check` ends the first of several epochs after so many iterations.
+# `teson launch --check` ends the first of several epochs after this many iterations.
 CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
-# No faulty host causes these.
+# A faulty host does not cause these errors.
 _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
 
 
@@ -45,17 +45,19 @@ class Process:
         self.settings: dict[str, Any] = {}
         self.shard = 0
         self.replayed_step: int | None = None
-        self.is_first_try = False  # nobody has got further in this session
+        self.is_first_try = False  # whether no worker has got further in this session
         self.is_first_worker = False
-        self.is_following = False  # it repeats what the leader has got through
+        self.is_following = False  # whether this worker repeats steps that the leader has taken
         self.memory_advice = ""
-        self.may_not_fit = False  # no step has run beside the optimizer's state yet
+        self.may_not_fit = False  # whether no step has yet run beside the optimizer's state
         self.output = Output(self.library)
         self.results: Results | None = None  # A replay has none.
         self.appends = Appends()
         self.started = time.time()
-        self.leader_listeners: list[Callable[[bool], None]] = []  # told whether this one leads
-        self.end_listeners: set[Callable[[], None]] = set()  # called when all have ended the script
+        # Each of these listeners is told whether this worker leads.
+        self.leader_listeners: list[Callable[[bool], None]] = []
+        # These listeners are called once all workers have ended the script.
+        self.end_listeners: set[Callable[[], None]] = set()
         self.pid = os.getpid()
         self.end_startup = collect_garbage_rarely()
 
@@ -73,7 +75,7 @@ class Process:
         self.output.move_on(0, 0, leads=self.is_first_worker)
 
     def fail(self, error: BaseException) -> NoReturn:
-        """Ends the process. Unless a restart might help, that also ends the run."""
+        """Reports `error` and ends the process. The run ends too, unless a restart might help."""
         if isinstance(error, Unsupported):
             workers = self.settings["cluster.replicas"] * self.settings["cluster.shards"]
             message = (
@@ -112,8 +114,9 @@ class Process:
         raise AssertionError  # That call never returns.
 
     def callback(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wraps a function for native code to call. An exception cannot cross native frames, so it
-        ends the process."""
+        """Wraps a function for native code to call.
+
+        An exception cannot cross native frames, so any exception ends the process."""
 
         def call(*arguments: Any) -> Any:
             try:
@@ -132,7 +135,7 @@ def worker() -> Process:
 
 
 def is_deterministic() -> bool:
-    """False with --no-deterministic."""
+    """Whether kernels must be deterministic, which they must without --no-deterministic."""
     if not current:
         return True
     options = current.settings.get("script.options") or ()
@@ -140,17 +143,18 @@ def is_deterministic() -> bool:
 
 
 def is_main_thread() -> bool:
-    """Whether this is the worker's own thread, and no other thread or fork of it."""
+    """Whether the caller is the worker's main thread, and not another thread or a forked child."""
     is_worker = current is not None and os.getpid() == current.pid
     return is_worker and threading.current_thread() is threading.main_thread()
 
 
 def run_exit_handlers() -> None:
-    """Does what the interpreter would at its exit: trackers and open files have buffered data."""
+    """Runs the `atexit` handlers and flushes open files, as the interpreter would at its exit."""
     atexit._run_exitfuncs()
     for each in gc.get_objects():
         if issubclass(type(each), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
-            with contextlib.suppress(OSError, ValueError):  # It is closed, or a broken pipe.
+            # The file may be closed, or a broken pipe.
+            with contextlib.suppress(OSError, ValueError):
                 each.flush()
 
 

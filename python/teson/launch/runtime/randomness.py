@@ -1,4 +1,4 @@
-"""The global random number generators of Python, NumPy and torch, treated as one."""
+"""Saves, restores and seeds the global random number generators of Python, NumPy and torch."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from typing import Any
 import numpy
 import torch
 
-State = tuple[Any, ...]  # of Python, NumPy, torch's CPU, and the GPU if CUDA is initialized
+# A State has the states of Python, NumPy, torch's CPU, and the GPU if CUDA is initialized.
+State = tuple[Any, ...]
 
 
 def _torch_generators() -> list[torch.Generator]:

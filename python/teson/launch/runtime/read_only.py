@@ -1,7 +1,8 @@
 """Keeps `teson replay` from changing the outputs of the run that it repeats.
 
-The function of a `job.once` must still run, since the training may depend on its value. Its writes
-go to a scratch folder instead. So do the script's own writes to files that exist.
+The function of a `job.once` must still run, since the training may depend on the function's value.
+The function's writes go to a scratch folder instead. So do the script's own writes to existing
+files.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from .interception import intercepting, paths_in
 from .repeats import is_spared
 
 _WRITING = os.O_WRONLY | os.O_RDWR
-_scratch = ""  # It stays empty unless this process is a replay.
+_scratch = ""  # The scratch folder's path is empty unless this process is a replay.
 _depth = 0  # how many invocations of `call` are running
-_patches = contextlib.ExitStack()  # They last as long as the process.
+_patches = contextlib.ExitStack()  # The patches last as long as the process.
 
 
 class _StartsProgram(BaseException):
@@ -44,7 +45,8 @@ def install(scratch: str) -> None:
 def call(function: Callable[[], Any]) -> Any:
     """Calls `function` with its writes through Python's `open` diverted.
 
-    Returns its value, or None if it was stopped before starting another program."""
+    Returns the function's value. A function that tries to start another program is stopped, and the
+    result is None."""
     global _depth
     _depth += 1
     try:
@@ -57,7 +59,7 @@ def call(function: Callable[[], Any]) -> Any:
 def write_natively(path: FilePath, write: Callable[[Any], None]) -> None:
     """Calls `write`, which bypasses Python's `open`, with the path that it may write to.
 
-    That is `path` or a copy. For a spared file that needs no copy, the call is left out."""
+    That path is `path` or a copy. For a spared file that needs no copy, the call is skipped."""
     if is_spared(path):
         if copy := private_copies.make(path):
             write(copy)

@@ -1,9 +1,9 @@
-"""Keeps code that only runs again from touching the files of its first run.
+"""Keeps code that a worker runs again from changing the files of the code's first run.
 
-Such code is a guarded block which the other workers repeat, and all that a restarted worker runs on
-its way to the saved step. The files that it must not change are *spared*: writes to them are
-diverted, and removals and renames are left out. Undoing the changes later would not do, since other
-workers are using the files meanwhile.
+Such code is a guarded block that the other workers repeat, and all code that a restarted worker
+runs on its way to the saved step. The files that this code must not change are *spared*: writes are
+diverted, and removals and renames are skipped. Undoing the changes later would not be enough, since
+other workers are using the files meanwhile.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from . import mappings, open_logs, private_copies
 from .interception import intercepting, paths_in
 from .private_copies import PathRule
 
-# These open files have outlived the block that opened them, or may do so. Each has its path.
+# This dict has the path of each open file that may outlive the block that opened the file.
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
 _rules: list[PathRule] = []
 
@@ -40,7 +40,8 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
     """Spares the paths for which `rule` is true, for the length of a block.
 
     A spared file that the block leaves open appends to the real file afterwards. If the block
-    `is_guarded`, all its open files do, since any worker may become the main process."""
+    `is_guarded`, all files that it opens for writing do so, since any worker may become the main
+    process."""
 
     def open_file(
         original: Original,
@@ -70,20 +71,20 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
         return stream
 
     def change(original: Original, *arguments: Any, **keywords: object) -> None:
-        is_link = original.__name__ in ("link", "symlink")  # which leaves its source alone
+        is_link = original.__name__ in ("link", "symlink")  # A link leaves its source alone.
         affected = arguments[1:] if is_link else arguments
         if not any(map(is_spared, paths_in(affected, keywords))):
-            # The main process may have removed it.
+            # The main process may have removed the file.
             with suppress(FileNotFoundError) if is_guarded else nullcontext():
                 original(*arguments, **keywords)
         elif original.__name__ in ("rename", "replace"):
             with suppress(OSError):
                 _copy_privately(*paths_in(arguments, keywords)[:2])
-                os.remove(arguments[0])  # a temporary file, unless it is spared too
+                os.remove(arguments[0])  # The temporary source goes, unless it is spared too.
 
     with ExitStack() as stack:
         _redirect_shared(rule)
-        # Callbacks run in reverse, so these two see only the rules of enclosing blocks.
+        # Callbacks run in reverse, so the next two callbacks see only the enclosing blocks' rules.
         stack.callback(_redirect_shared, is_spared)
         stack.callback(mappings.attach, is_spared)
         _rules.append(rule)
@@ -95,11 +96,11 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
 def _copy_privately(source: FilePath, target: FilePath) -> None:
     """Stands in for a rename onto a spared file, if that file needs a private copy."""
     if os.path.isfile(source) and is_spared(target) and private_copies.make(target):
-        shutil.copyfile(source, target)  # Its `open` is diverted.
+        shutil.copyfile(source, target)  # The target's `open` is diverted to the copy.
 
 
 def _redirect_shared(rule: PathRule) -> None:
-    """Diverts the open files that `rule` selects, and points the others at their real files."""
+    """Diverts the open files that `rule` selects, and points all other open files at real files."""
     for stream, name in _shared.items():
         if not stream.closed and os.path.exists(name):
             stream.flush()

@@ -1,4 +1,4 @@
-"""Lists the files that a run writes once it trains, so that a restart leaves them alone."""
+"""Lists the files that a run writes once training begins, so that a restart leaves them alone."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from teson.common import file_events
 from . import private_copies
 from .repeats import sparing
 
-_REWRITTEN = "rewritten:"  # before a path in the list
-_CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first.
+_REWRITTEN = "rewritten:"  # This prefix marks a rewritten file's path in the list.
+_CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first files touched.
 
 
 class Results:
@@ -24,12 +24,14 @@ class Results:
     def __init__(self, run_dir: str, others_train: bool) -> None:
         self._run_dir = Path(run_dir).resolve()
         self._list = self._run_dir / "notes/results"
-        self._written: set[str] = set()  # by this process
-        self._touched: dict[str, None] = {}  # in order; also before the training, or in vain
+        self._written: set[str] = set()  # the paths that this process has written
+        # `_touched` has paths in order, including writes before the training and diverted writes.
+        self._touched: dict[str, None] = {}
         self._rewritten: set[str] = set()
         self._is_live = False
         self._protection = ExitStack()
-        # Each save leaves a witness. Without any, the run begins again and rewrites its files.
+        # Each save leaves a witness. Without a witness, the run begins again and rewrites its
+        # files.
         self.is_repeating = others_train or (self._run_dir / "witness").exists()
         if self.is_repeating:
             self._protection.enter_context(private_copies.keeping(self._is_rewritten))
@@ -46,7 +48,7 @@ class Results:
         self._protection.close()
         self.is_repeating = False
         self._is_live = True
-        # Of the files from before the training, only those that are still open get results.
+        # A file from before the training counts as a result only if the file is still open.
         self._written &= set(map(os.path.realpath, Path("/proc/self/fd").iterdir()))
         for path in list(self._written):
             self._add(path)
@@ -71,20 +73,20 @@ class Results:
                 self._add(event.path)
 
     def _add(self, path: str) -> None:
-        with suppress(OSError):  # A full disk must not fail a write to another.
+        with suppress(OSError):  # A full disk here must not fail a write to another disk.
             self._list.parent.mkdir(exist_ok=True)
             with self._list.open("ab") as file:
                 file.write(os.fsencode(f"\0{path}/\0"))
 
     def _is_rewritten(self, path: str) -> bool:
         """Whether the run has overwritten its own version of this file."""
-        # `_note` hears of no diverted write, so an overwrite is noted here.
+        # `_note` is not called for a diverted write, so the write is noted here.
         self._touched[path] = None
         entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
         return self._list.exists() and entry in self._list.read_bytes()
 
     def _has_results(self, path: str) -> bool:
-        """Whether it is a result, holds one, or lies in a folder that is one."""
+        """Whether `path` is a result, contains a result, or lies in a folder that is a result."""
         if path in self._written or not (os.path.exists(path) and self._list.exists()):
             return False
         names = os.fsdecode(self._list.read_bytes())

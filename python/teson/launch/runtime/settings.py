@@ -1,6 +1,7 @@
-"""What a restart compares with the saved run: its settings, and its script's source files.
+"""Collects what a restart compares with the saved run: settings, and the script's source files.
 
-The settings are what the job files hold, and the arguments of the first Trainer.
+The settings are the arguments of the first Trainer, and the contents of the *job files*: the JSON,
+TOML and YAML files on the script's command line.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from teson.launch import compat
 
 from .repeats import is_spared
 
-Settings = dict[str, str]  # by a name such as "job.yaml: learning_rate"
+Settings = dict[str, str]  # the values, by a name such as "job.yaml: learning_rate"
 current: Settings = {}
 
-_FILE_BYTES_MAX = 64 << 10  # A larger one is data.
+_FILE_BYTES_MAX = 64 << 10  # A larger file is data, and not settings.
 _YAML = "yaml", "safe_load"
 _PARSERS = {
     ".json": ("json", "loads"),
@@ -36,9 +37,10 @@ _SECRET_NAME = re.compile(
     r"(?i)secret|passw|passphrase|credential|webhook|(api|access|private).?key"
     r"|(token|key|auth|authorization|cookie|header|pwd|dsn)s?$"
 )
-# These are a tokenizer's tokens and a data set's columns.
+# These names are no secrets: a tokenizer's special tokens, and a data set's columns.
 _PUBLIC_NAME = re.compile(r"(bos|eos|pad|unk|special)_tokens?|(text|prompt|input|label)_key")
-# These are a URL's user and query, an HTTP credential, and the value of an option or variable.
+# This pattern matches a URL's user and query, an HTTP credential, and the value of an option or
+# variable that is named like a secret.
 _SECRET_TEXT = re.compile(
     r"(?i)(://)\S*(?=@)|(\?)\w[\w-]*=\S*"
     r"|(bearer |(?:token|key|password|secret)=|-(?:token|key|password|secret)[', ]+)[^\s']+"
@@ -46,13 +48,13 @@ _SECRET_TEXT = re.compile(
 
 
 def watch_job_files(command: list[str]) -> None:
-    """Adds a file that an argument names to the `current` settings, when the script reads it."""
+    """Adds each job file in `command` to the `current` settings when the script reads the file."""
     unread = {os.path.abspath(word.rpartition("=")[2]) for word in command[1:]}
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if event != "open":
             return
-        with contextlib.suppress(Exception):  # It is no such file, or not for us to parse.
+        with contextlib.suppress(Exception):  # The file may be no job file, or fail to parse.
             path, mode, _ = arguments
             unread.remove(os.path.abspath(path))
             file = pathlib.Path(path)
@@ -62,7 +64,7 @@ def watch_job_files(command: list[str]) -> None:
                 parse = getattr(importlib.import_module(module), function)
                 current.update(_flattened(f"{file.name}: ", parse(file.read_text())))
 
-    # A hook also runs for each `id()`, and so whenever a tensor is hashed.
+    # An audit hook also runs for each `id()`, and so slows down the hashing of tensors.
     if any(pathlib.Path(path).suffix in _PARSERS for path in unread):
         sys.addaudithook(audit)
 
@@ -88,7 +90,8 @@ def _without_secrets(value: object) -> Any:
 
 
 def _is_secret(name: str, value: object) -> bool:
-    is_count = name.endswith("s") and isinstance(value, (int, float))  # as `max_new_tokens` is
+    # A name such as `max_new_tokens` is a count, and no secret.
+    is_count = name.endswith("s") and isinstance(value, (int, float))
     return not (is_count or _PUBLIC_NAME.fullmatch(name)) and bool(_SECRET_NAME.search(name))
 
 

@@ -1,6 +1,6 @@
-"""Sets aside the files that a worker has created in a block in which it then died.
+"""Sets aside the files that a worker created in a main-process block before dying in the block.
 
-Scripts take a file that exists for a finished one, so the next worker must not find half of it.
+Scripts assume that an existing file is complete, so the next worker must not find a partial file.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from teson.common.kept_files import KeptFiles
 from . import process
 
 _PATHS_SHOWN = 9
-_logs: dict[KeptFiles, set[str]] = {}  # of the running blocks, with what each has created
+_logs: dict[KeptFiles, set[str]] = {}  # each running block's log, and the paths it created
 
 
 def undo(log: Path) -> None:
@@ -51,7 +51,7 @@ def recording(folder: Path) -> Iterator[None]:
 
 
 def stop() -> None:
-    """Lets the files of the running blocks stand, since other workers may use them from now on."""
+    """Ends all logs and keeps their files, since other workers may use the files from now on."""
     while _logs:
         _end(_logs.popitem()[0])
 
@@ -59,7 +59,8 @@ def stop() -> None:
 @file_events.muted()
 def _end(log: KeptFiles) -> None:
     """Deletes a log."""
-    # Threads and forked processes add to the log while its folder exists, so that goes at once.
+    # Threads and forked processes add to the log while its folder exists, so the folder is first
+    # renamed.
     with suppress(OSError):
         ended = log.folder.rename(log.folder.parent.with_name(f"ended-{os.urandom(4).hex()}"))
         KeptFiles(ended).discard()
@@ -71,7 +72,7 @@ def note(event: FileEvent) -> None:
     removed = event.path if event.change == Change.REMOVE else event.source
     for log, created in list(_logs.items())[-1:]:
         if removed not in created and os.path.lexists(removed):
-            log.forget_created()  # What was made from it cannot be made again.
+            log.forget_created()  # Files made from the removed file cannot be made again.
         elif not removed and not os.path.lexists(event.path):
             created.add(event.path)
             log.note_created(event.path, makes_folder=False)

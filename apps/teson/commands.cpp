@@ -26,6 +26,10 @@ int status_of(const Result<void>& result) {
   return result ? ExitStatus::done : report(result.error());
 }
 
+int status_of(const Result<int>& result) {
+  return result ? *result : report(result.error());
+}
+
 Result<job::Config> load_job(const std::string& file, const std::vector<std::string>& overrides) {
   auto config = job::load_users_config(file, overrides);
   if (!config) return fail(ErrorKind::invalid, config.error().message);

@@ -2,17 +2,18 @@
 
 #include <filesystem>
 #include <functional>
+#include <memory>
 #include <string>
 #include <string_view>
+#include <type_traits>
+#include <utility>
 #include <vector>
+
+#include <CLI/CLI.hpp>
 
 #include "teson/base/error.h"
 #include "teson/cluster/programs.h"
 #include "teson/job/config.h"
-
-namespace CLI {
-class App;
-}
 
 namespace teson::apps {
 
@@ -21,40 +22,58 @@ extern const char* const version_text;
 
 using cluster::ExitStatus;
 
-/// Each adds one subcommand; running it sets `status` to an ExitStatus.
-void add_init(CLI::App& app, int& status);
-void add_launch(CLI::App& app, int& status);
-void add_torchrun(CLI::App& app, int& status);
-void add_train(CLI::App& app, int& status);
-void add_run(CLI::App& app, int& status);
-void add_lighthouse(CLI::App& app, int& status);
-void add_generate(CLI::App& app, int& status);
-void add_export(CLI::App& app, int& status);
-void add_graph(CLI::App& app, int& status);
-void add_plan(CLI::App& app, int& status);
-void add_devices(CLI::App& app, int& status);
-void add_prepare(CLI::App& app, int& status);
-void add_config(CLI::App& app, int& status);
-void add_host(CLI::App& app, int& status);
-void add_health(CLI::App& app, int& status);
-void add_doctor(CLI::App& app, int& status);
-void add_worker(CLI::App& app, int& status);
-void add_ps(CLI::App& app, int& status);
-void add_stacks(CLI::App& app, int& status);
-void add_scale(CLI::App& app, int& status);
-void add_drain(CLI::App& app, int& status);
-void add_logs(CLI::App& app, int& status);
-void add_report(CLI::App& app, int& status);
-void add_replay(CLI::App& app, int& status);
-void add_diff(CLI::App& app, int& status);
-void add_simulate(CLI::App& app, int& status);
-void add_trace(CLI::App& app, int& status);
-
 /// Prints "teson: …" to standard error and gives the exit status that belongs to the kind:
 /// `invalid` is the user's mistake.
 int report(const Error& error);
 /// ExitStatus::done, or else the same.
 int status_of(const Result<void>& result);
+/// The status that it holds, or else the same.
+int status_of(const Result<int>& result);
+
+/// The program's subcommands, and the exit status of the one that has run.
+struct Commands {
+  CLI::App& app;
+  int status = ExitStatus::done;
+
+  /// Adds a subcommand. Returns its parser, and the arguments that its options fill in for `run`.
+  /// `run` returns an exit status, or a Result for status_of.
+  template <typename Outcome, typename Arguments>
+  auto add(const char* name, const char* help, Outcome (*run)(Arguments)) {
+    auto arguments = std::make_shared<std::remove_cvref_t<Arguments>>();
+    CLI::App* const command = app.add_subcommand(name, help);
+    command->callback([this, run, arguments] { status = status_of(run(*arguments)); });
+    return std::pair(command, arguments.get());
+  }
+};
+
+/// Each adds one subcommand.
+void add_init(Commands& commands);
+void add_launch(Commands& commands);
+void add_torchrun(Commands& commands);
+void add_train(Commands& commands);
+void add_run(Commands& commands);
+void add_lighthouse(Commands& commands);
+void add_generate(Commands& commands);
+void add_export(Commands& commands);
+void add_graph(Commands& commands);
+void add_plan(Commands& commands);
+void add_devices(Commands& commands);
+void add_prepare(Commands& commands);
+void add_config(Commands& commands);
+void add_host(Commands& commands);
+void add_health(Commands& commands);
+void add_doctor(Commands& commands);
+void add_worker(Commands& commands);
+void add_ps(Commands& commands);
+void add_stacks(Commands& commands);
+void add_scale(Commands& commands);
+void add_drain(Commands& commands);
+void add_logs(Commands& commands);
+void add_report(Commands& commands);
+void add_replay(Commands& commands);
+void add_diff(Commands& commands);
+void add_simulate(Commands& commands);
+void add_trace(Commands& commands);
 
 /// The configuration of a command line. Whatever is wrong with it, a file that is not there
 /// included, is `invalid`: the user's to mend.

@@ -1,4 +1,3 @@
-#include <memory>
 #include <string>
 #include <vector>
 
@@ -25,16 +24,15 @@ Result<std::string> text_for(const ConfigArguments& arguments) {
   return job::to_toml(config);
 }
 
-Result<void> run(const ConfigArguments& arguments) {
+Result<void> run_config(const ConfigArguments& arguments) {
   return text_for(arguments).map([](const std::string& text) { fmt::print("{}", text); });
 }
 
 }  // namespace
 
-void add_config(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<ConfigArguments>();
-  auto* command = app.add_subcommand(
-      "config", "Validate a configuration and print it with defaults, or explain keys");
+void add_config(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "config", "Validate a configuration and print it with defaults, or explain keys", run_config);
   auto* file = command->add_option(
       "file", arguments->file,
       "TOML configuration; omit for the defaults. With --explain: a key or table");
@@ -47,7 +45,6 @@ void add_config(CLI::App& app, int& status) {
                         "Print docs/reference/configuration.md; takes no other arguments");
   explain->excludes("--set");
   markdown->excludes(explain)->excludes("--set")->excludes(file);
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -4,7 +4,6 @@
 #include <cstdlib>
 #include <fstream>
 #include <future>
-#include <memory>
 #include <sstream>
 
 #include <CLI/CLI.hpp>
@@ -190,9 +189,9 @@ Result<void> run_devices(const DevicesArguments& arguments) {
 
 }  // namespace
 
-void add_devices(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<DevicesArguments>();
-  auto* command = app.add_subcommand("devices", "List this host's GPUs, driver and libtorch build");
+void add_devices(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("devices", "List this host's GPUs, driver and libtorch build", run_devices);
   auto* test = command->add_flag(
       "--test", arguments->tests,
       "Check gradients, determinism, collectives and recovery on this host's GPUs");
@@ -202,8 +201,8 @@ void add_devices(CLI::App& app, int& status) {
   nodes->check(number_from(2, 1024))->needs(test, gpus);
   gpus->check(number_from(1, 64))->needs(nodes);
   for (const std::string name : {"--hosts", "--interface", "--sbatch", "--container"}) {
-    const auto pass_on = [arguments, name](const std::string& value) {
-      arguments->launcher.push_back(fmt::format("{}={}", name, value));
+    const auto pass_on = [&launcher = arguments->launcher, name](const std::string& value) {
+      launcher.push_back(fmt::format("{}={}", name, value));
     };
     command->add_option_function<std::string>(name, pass_on, "As in teson train")
         ->trigger_on_parse()
@@ -216,7 +215,6 @@ void add_devices(CLI::App& app, int& status) {
   bench->excludes(test);
   add_overrides(*command, arguments->overrides);
   command->get_option("--set")->needs(bench);
-  command->callback([arguments, &status] { status = status_of(run_devices(*arguments)); });
 }
 
 }  // namespace teson::apps

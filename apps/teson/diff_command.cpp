@@ -1,5 +1,4 @@
 #include <array>
-#include <memory>
 #include <string>
 
 #include <CLI/CLI.hpp>
@@ -11,7 +10,7 @@
 namespace teson::apps {
 namespace {
 
-Result<ExitStatus> diff_runs(const std::array<std::string, 2>& dirs) {
+Result<int> diff_runs(const std::array<std::string, 2>& dirs) {
   TESON_TRY(const auto left, cluster::RecordedRun::read(dirs[0]));
   TESON_TRY(const auto right, cluster::RecordedRun::read(dirs[1]));
   TESON_TRY(const auto found, cluster::compare_runs(left, right));
@@ -33,16 +32,12 @@ Result<ExitStatus> diff_runs(const std::array<std::string, 2>& dirs) {
 
 }  // namespace
 
-void add_diff(CLI::App& app, int& status) {
-  auto dirs = std::make_shared<std::array<std::string, 2>>();
-  auto* command = app.add_subcommand(
-      "diff", "Name the first step at which two runs differ, and why. Exits with 1 if they do");
+void add_diff(Commands& commands) {
+  auto [command, dirs] = commands.add(
+      "diff", "Name the first step at which two runs differ, and why. Exits with 1 if they do",
+      diff_runs);
   command->add_option("run_a", dirs->front(), "Run directory")->required();
   command->add_option("run_b", dirs->back(), "Another run directory")->required();
-  command->callback([dirs, &status] {
-    const auto ended = diff_runs(*dirs);
-    status = ended ? *ended : report(ended.error());
-  });
 }
 
 }  // namespace teson::apps

@@ -2,7 +2,6 @@
 #include <chrono>
 #include <cstdlib>
 #include <filesystem>
-#include <memory>
 #include <string>
 #include <string_view>
 #include <system_error>
@@ -125,7 +124,7 @@ Result<std::string> check_worker(Checkup& checkup) {
   return devices;
 }
 
-int run_doctor(const fs::path& folder) {
+ExitStatus run_doctor(const std::string& folder) {
   Checkup checkup;
   checkup.show("teson",
                fmt::format("{} in '{}'", version_text, cluster::program_folder().string()));
@@ -153,16 +152,16 @@ int run_doctor(const fs::path& folder) {
 
 }  // namespace
 
-void add_doctor(CLI::App& app, int& status) {
-  auto folder = std::make_shared<std::string>(".");
-  auto* command = app.add_subcommand(
+void add_doctor(Commands& commands) {
+  auto [command, folder] = commands.add(
       "doctor",
       "Print what a bug report needs, and check versions, limits, storage and scheduler. Exit "
-      "status 1 if there is a problem");
+      "status 1 if there is a problem",
+      run_doctor);
+  *folder = ".";
   command->add_option("folder", *folder, "Directory in which runs will be kept")
       ->check(CLI::ExistingDirectory)
       ->capture_default_str();
-  command->callback([folder, &status] { status = run_doctor(*folder); });
 }
 
 }  // namespace teson::apps

@@ -1,5 +1,4 @@
 #include <filesystem>
-#include <memory>
 #include <stop_token>
 #include <string>
 
@@ -35,7 +34,7 @@ void warn_of_foreign_tokenizer(const weights::ModelSource& source) {
       "give other tokens than training; use PreTrainedTokenizerFast.from_pretrained\n");
 }
 
-Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) {
+Result<void> write_model(const ExportArguments& arguments, const std::stop_token& stop) {
   TESON_TRY(const auto source, weights::ModelSource::open(arguments.model, arguments.data));
   weights::ExportOptions options;
   options.type = enum_value<weights::NumberType>(arguments.type).value();
@@ -52,12 +51,19 @@ Result<void> run(const ExportArguments& arguments, const std::stop_token& stop) 
   return {};
 }
 
+int run_export(const ExportArguments& arguments) {
+  std::stop_source interrupted;
+  const cluster::Signals signals([&](int) { interrupted.request_stop(); });
+  const auto done = write_model(arguments, interrupted.get_token());
+  const int status = status_of(done);
+  return !done && interrupted.stop_requested() ? ExitStatus::interrupted : status;
+}
+
 }  // namespace
 
-void add_export(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<ExportArguments>();
-  auto* command =
-      app.add_subcommand("export", "Export a model in Hugging Face format (safetensors)");
+void add_export(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("export", "Export a model in Hugging Face format (safetensors)", run_export);
   command
       ->add_option("model", arguments->model,
                    "Run directory (uses its latest checkpoint), RUN/best, checkpoint or bucket URL")
@@ -74,13 +80,6 @@ void add_export(CLI::App& app, int& status) {
       "--merge", arguments->merge,
       "Merge a LoRA run's adapters into its base model, instead of writing them alone");
   add_prepared_folder(*command, arguments->data);
-  command->callback([arguments, &status] {
-    std::stop_source interrupted;
-    const cluster::Signals signals([&](int) { interrupted.request_stop(); });
-    const auto done = run(*arguments, interrupted.get_token());
-    status = status_of(done);
-    if (!done && interrupted.stop_requested()) status = ExitStatus::interrupted;
-  });
 }
 
 }  // namespace teson::apps

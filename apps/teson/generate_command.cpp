@@ -1,5 +1,4 @@
 #include <filesystem>
-#include <memory>
 #include <string>
 
 #include <CLI/CLI.hpp>
@@ -40,7 +39,7 @@ Result<std::filesystem::path> download_model(const std::string& name) {
   return cluster::download({.name = name, .revision = folder.filename(), .weights = true}, {});
 }
 
-int run(GenerateArguments arguments) {
+int run_generate(GenerateArguments arguments) {
   if (contains(arguments.checkpoint, '/') && cluster::is_hub_name(arguments.checkpoint)) {
     const auto folder = download_model(arguments.checkpoint);
     if (!folder) return report(folder.error());
@@ -64,9 +63,9 @@ int run(GenerateArguments arguments) {
 
 }  // namespace
 
-void add_generate(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<GenerateArguments>();
-  auto* command = app.add_subcommand("generate", "Generate text with a trained model");
+void add_generate(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("generate", "Generate text with a trained model", run_generate);
   command
       ->add_option("checkpoint", arguments->checkpoint,
                    "Run directory (uses its latest checkpoint), RUN/best, checkpoint, bucket URL, "
@@ -102,7 +101,6 @@ void add_generate(CLI::App& app, int& status) {
       ->capture_default_str();
   command->add_option("--seed", arguments->seed, "Sampling seed")->capture_default_str();
   add_prepared_folder(*command, arguments->data);
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

@@ -1,4 +1,3 @@
-#include <memory>
 #include <string>
 #include <vector>
 
@@ -21,7 +20,7 @@ struct GraphArguments {
   std::vector<std::string> overrides;
 };
 
-Result<void> run(const GraphArguments& arguments) {
+Result<void> run_graph(const GraphArguments& arguments) {
   TESON_TRY(const auto config, load_job(arguments.file, arguments.overrides));
   TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::graph}));
   if (const auto& error = resolved->base_model_error)
@@ -33,17 +32,16 @@ Result<void> run(const GraphArguments& arguments) {
 
 }  // namespace
 
-void add_graph(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<GraphArguments>();
-  auto* command = app.add_subcommand(
-      "graph", "Print a module's forward and backward graph, before and after compiler passes");
+void add_graph(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "graph", "Print a module's forward and backward graph, before and after compiler passes",
+      run_graph);
   command->add_option("file", arguments->file, "TOML configuration")->required();
   command->add_option("--module", arguments->module, "Fully qualified module name")
       ->capture_default_str();
   command->add_option("--without", arguments->without, "Compiler passes to skip, comma-separated")
       ->delimiter(',');
   add_overrides(*command, arguments->overrides);
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

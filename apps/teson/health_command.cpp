@@ -1,4 +1,3 @@
-#include <memory>
 #include <string>
 
 #include <CLI/CLI.hpp>
@@ -22,7 +21,7 @@ struct HealthArguments {
   bool test = false;
 };
 
-int run(const HealthArguments& arguments) {
+int run_health(const HealthArguments& arguments) {
   bool is_sick = false;
   const char* caveat = "";
   reliability::Examination examination(arguments.folder, std::chrono::hours(arguments.hours));
@@ -45,11 +44,12 @@ int run(const HealthArguments& arguments) {
 
 }  // namespace
 
-void add_health(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<HealthArguments>();
-  auto* command = app.add_subcommand("health",
-                                     "Check this host's kernel log, memory, GPUs, disk, network "
-                                     "and clock. Exit status 1 if it is unhealthy");
+void add_health(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("health",
+                   "Check this host's kernel log, memory, GPUs, disk, network "
+                   "and clock. Exit status 1 if it is unhealthy",
+                   run_health);
   command->add_option("folder", arguments->folder, "Directory whose disk to check")
       ->capture_default_str();
   command->add_option("--hours", arguments->hours, "Hours of kernel log to scan")
@@ -59,7 +59,6 @@ void add_health(CLI::App& app, int& status) {
       ->check(number_from(1, 1024));
   command->add_flag("--test", arguments->test,
                     "Also run the admission check: a matmul and a bandwidth test on each GPU");
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

@@ -207,7 +207,7 @@ sigset_t block_ending_signals(bool is_started_by_run) {
   return ending;
 }
 
-int run(const HostArguments& arguments) {
+int run_host(const HostArguments& arguments) {
   const bool listens = !arguments.listen.empty();
   if (!listens && arguments.join.empty())
     return report({ErrorKind::invalid, "--join or --listen is required"});
@@ -282,13 +282,15 @@ int run(const HostArguments& arguments) {
 
 int serve_torchrun_job(const std::string& address,
                        const std::function<std::filesystem::path()>& find_folder) {
-  return run(HostArguments{.join = address, .give_up_s = job_join_s, .find_job_dir = find_folder});
+  return run_host(
+      HostArguments{.join = address, .give_up_s = job_join_s, .find_job_dir = find_folder});
 }
 
-void add_host(CLI::App& app, int& status) {
-  auto* command = app.add_subcommand(
+void add_host(Commands& commands) {
+  auto [command, arguments] = commands.add(
       "host",
-      "Run the host agent, which starts and monitors processes on this machine for a controller");
+      "Run the host agent, which starts and monitors processes on this machine for a controller",
+      run_host);
   command->footer(
       "The controller is the command of a run, or an actor program; its processes stop when it "
       "exits.\n"
@@ -297,7 +299,6 @@ void add_host(CLI::App& app, int& status) {
       "TLS\n"
       "  TESON_TLS_CERT, TESON_TLS_KEY, TESON_TLS_CA: PEM files for mutual TLS on TCP connections\n"
       "Example:\n  teson host --join /shared/runs/job");
-  auto arguments = std::make_shared<HostArguments>();
   auto* join =
       command->add_option("--join", arguments->join,
                           "Connect to the controller at this address (tcp:HOST:PORT, tls:HOST:PORT "
@@ -311,7 +312,6 @@ void add_host(CLI::App& app, int& status) {
       ->add_option("--give-up", arguments->give_up_s,
                    "Exit with status 3 after this many seconds without a controller")
       ->check(number_from(1, 86'400));
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

@@ -1,6 +1,5 @@
 #include <algorithm>
 #include <filesystem>
-#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -176,12 +175,12 @@ Result<void> write_job(const InitArguments& arguments) {
 
 }  // namespace
 
-void add_init(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<InitArguments>();
-  auto* command = app.add_subcommand(
-      "init",
-      "Write a commented starting configuration for pretraining or fine-tuning, with "
-      "workers and threads for this machine");
+void add_init(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("init",
+                   "Write a commented starting configuration for pretraining or fine-tuning, with "
+                   "workers and threads for this machine",
+                   write_job);
   command->add_option("file", arguments->file, "The TOML file to write")->capture_default_str();
   command->add_option("--from", arguments->model,
                       "Fine-tune this model: a name on the Hugging Face Hub, a folder or a run");
@@ -190,7 +189,6 @@ void add_init(CLI::App& app, int& status) {
                    "Training data: a file, folder or pattern. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
-  command->callback([arguments, &status] { status = status_of(write_job(*arguments)); });
 }
 
 }  // namespace teson::apps

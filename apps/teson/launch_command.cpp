@@ -1,7 +1,6 @@
 #include <algorithm>
 #include <bit>
 #include <filesystem>
-#include <memory>
 #include <optional>
 #include <set>
 #include <sstream>
@@ -32,6 +31,7 @@ namespace teson::apps {
 namespace {
 
 struct LaunchArguments : SessionArguments {
+  const CLI::App* parser = nullptr;  ///< What it leaves unparsed is the script and its arguments.
   std::optional<int> replicas, shards, expert_parallel, lanes;
   bool is_module = false;
   bool check = false;
@@ -181,22 +181,21 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   return config;
 }
 
-int launch(LaunchArguments& arguments, const std::vector<std::string>& command) {
-  const auto status = script_job(arguments, command).and_then([&](const job::Config& config) {
-    return arguments.check ? cluster::check_script(config, arguments.session)
-                           : cluster::run_session(config, arguments.session);
-  });
-  return status ? *status : report(status.error());
+Result<int> launch(LaunchArguments& arguments) {
+  TESON_TRY(const auto config, script_job(arguments, arguments.parser->remaining()));
+  return arguments.check ? cluster::check_script(config, arguments.session)
+                         : cluster::run_session(config, arguments.session);
 }
 
 }  // namespace
 
-void add_launch(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<LaunchArguments>();
-  auto* command = app.add_subcommand(
-      "launch",
-      "Run your own training script so that a failure loses no step: teson launch "
-      "[OPTIONS] SCRIPT [ARGS...]. Rerun the command to resume");
+void add_launch(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("launch",
+                   "Run your own training script so that a failure loses no step: teson launch "
+                   "[OPTIONS] SCRIPT [ARGS...]. Rerun the command to resume",
+                   launch);
+  arguments->parser = command;
   command->prefix_command();  // the script's arguments must reach it as they are
   command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
   command
@@ -243,7 +242,6 @@ void add_launch(CLI::App& app, int& status) {
   command->add_flag("--accept-changes", arguments->accepts_changes,
                     "Resume with the script's present settings and code, although they differ "
                     "from the run's");
-  command->callback([=, &status] { status = launch(*arguments, command->remaining()); });
 }
 
 }  // namespace teson::apps

@@ -101,7 +101,7 @@ void warn_if_open(const std::string& bind) {
 }
 
 // Under a controller: ends with it, or when it asks. Otherwise: until a signal.
-Result<void> run(LighthouseArguments arguments) {
+Result<void> run_lighthouse(LighthouseArguments arguments) {
   if (arguments.torchft.bind.empty() && arguments.job_bind.empty()) {
     return fail(ErrorKind::invalid,
                 "a lighthouse needs --bind (for torchft clients), --job-bind (for teson's "
@@ -154,13 +154,13 @@ Result<void> run(LighthouseArguments arguments) {
 
 }  // namespace
 
-void add_lighthouse(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<LighthouseArguments>();
+void add_lighthouse(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("lighthouse",
+                   "Run a standalone quorum server for Tesón workers or unmodified torchft clients",
+                   run_lighthouse);
   arguments->torchft.bind.clear();
   auto& torchft = arguments->torchft;
-  auto* command = app.add_subcommand(
-      "lighthouse",
-      "Run a standalone quorum server for Tesón workers or unmodified torchft clients");
   command->add_option("--bind", torchft.bind,
                       "host:port for torchft clients; their protocol is unauthenticated");
   command->add_option("--min-replicas", torchft.min_replicas, "Minimum replicas in a quorum")
@@ -201,7 +201,6 @@ void add_lighthouse(CLI::App& app, int& status) {
                    "Heartbeat interval, from which failure timeouts derive")
       ->check(number_from(1, 60'000))
       ->capture_default_str();
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -3,7 +3,6 @@
 #include <deque>
 #include <filesystem>
 #include <map>
-#include <memory>
 #include <string>
 #include <thread>
 #include <utility>
@@ -112,7 +111,7 @@ bool print_all(std::vector<cluster::LogFile>& files, std::size_t tail, bool cut)
   return std::all_of(last.begin(), last.end(), print) && std::fflush(stdout) == 0;
 }
 
-int run(const LogsArguments& arguments) {
+int run_logs(const LogsArguments& arguments) {
   auto files = open_logs(arguments);
   if (!files) return report(files.error());
   if (!print_all(*files, arguments.tail, !arguments.follow)) return ExitStatus::done;
@@ -128,11 +127,10 @@ int run(const LogsArguments& arguments) {
 
 }  // namespace
 
-void add_logs(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<LogsArguments>();
-  auto* command = app.add_subcommand(
-      "logs",
-      "Print the logs of a live or finished run, merged by time and prefixed with the rank");
+void add_logs(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "logs", "Print the logs of a live or finished run, merged by time and prefixed with the rank",
+      run_logs);
   command->add_option("run", arguments->run, "Run directory")->required();
   command
       ->add_option("--rank", arguments->ranks,
@@ -143,7 +141,6 @@ void add_logs(CLI::App& app, int& status) {
   command->add_flag("-f,--follow", arguments->follow, "Follow the logs until the run ends");
   command->add_option("--tail", arguments->tail, "Start with the last N lines; default: all")
       ->check(number_from(std::size_t{0}, tail_max - 1));
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

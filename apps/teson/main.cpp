@@ -119,39 +119,39 @@ int run(int argc, char** argv) {
   app.parse_complete_callback(
       [&] { log_start("teson", verbose ? LogLevel::info : LogLevel::warning); });
 
-  int status = apps::ExitStatus::done;
+  apps::Commands commands{app};
   // A command inherits the group, its heading in --help.
   app.group("Training");
-  apps::add_torchrun(app, status);
-  apps::add_launch(app, status);
-  apps::add_train(app, status);
+  apps::add_torchrun(commands);
+  apps::add_launch(commands);
+  apps::add_train(commands);
   app.group("Around teson train");
-  apps::add_init(app, status);
-  apps::add_generate(app, status);
-  apps::add_export(app, status);
-  apps::add_graph(app, status);
-  apps::add_plan(app, status);
-  apps::add_prepare(app, status);
-  apps::add_config(app, status);
+  apps::add_init(commands);
+  apps::add_generate(commands);
+  apps::add_export(commands);
+  apps::add_graph(commands);
+  apps::add_plan(commands);
+  apps::add_prepare(commands);
+  apps::add_config(commands);
   app.group("Hosts and actors");
-  apps::add_run(app, status);
-  apps::add_lighthouse(app, status);
-  apps::add_host(app, status);
-  apps::add_health(app, status);
-  apps::add_devices(app, status);
-  apps::add_doctor(app, status);
+  apps::add_run(commands);
+  apps::add_lighthouse(commands);
+  apps::add_host(commands);
+  apps::add_health(commands);
+  apps::add_devices(commands);
+  apps::add_doctor(commands);
   app.group("Operating a run");
-  apps::add_ps(app, status);
-  apps::add_stacks(app, status);
-  apps::add_scale(app, status);
-  apps::add_drain(app, status);
-  apps::add_logs(app, status);
-  apps::add_trace(app, status);
-  apps::add_report(app, status);
-  apps::add_replay(app, status);
-  apps::add_diff(app, status);
-  apps::add_simulate(app, status);
-  apps::add_worker(app, status);
+  apps::add_ps(commands);
+  apps::add_stacks(commands);
+  apps::add_scale(commands);
+  apps::add_drain(commands);
+  apps::add_logs(commands);
+  apps::add_trace(commands);
+  apps::add_report(commands);
+  apps::add_replay(commands);
+  apps::add_diff(commands);
+  apps::add_simulate(commands);
+  apps::add_worker(commands);
   complete_help(app);
   if (is_unknown_command(app, argc, argv)) return apps::ExitStatus::user_error;
   try {
@@ -169,7 +169,7 @@ int run(int argc, char** argv) {
     // Standard output that is closed or full; no memory, or no thread.
     return apps::report({ErrorKind::failed, error.what() + cluster::memory_limit_advice()});
   }
-  return status;
+  return commands.status;
 }
 
 }  // namespace

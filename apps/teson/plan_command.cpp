@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -54,7 +53,7 @@ Result<plan::Device> local_device(const job::Config& config) {
                           fmt::join(device_names(), ", ")));
 }
 
-Result<void> run(const PlanArguments& arguments) {
+Result<void> run_plan(const PlanArguments& arguments) {
   TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
   const auto named = std::ranges::find(plan::devices(), arguments.device, &plan::Device::name);
   TESON_TRY(const auto device, arguments.device.empty() ? local_device(config) : *named);
@@ -72,10 +71,10 @@ Result<void> run(const PlanArguments& arguments) {
 
 }  // namespace
 
-void add_plan(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<PlanArguments>();
-  auto* command = app.add_subcommand(
-      "plan", "Estimate memory per worker, network traffic and step time for each sharding mode");
+void add_plan(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "plan", "Estimate memory per worker, network traffic and step time for each sharding mode",
+      run_plan);
   command->add_option("file", arguments->file, "TOML configuration")->required();
   add_overrides(*command, arguments->overrides);
   command
@@ -91,7 +90,6 @@ void add_plan(CLI::App& app, int& status) {
       ->check(number_from(1, 1'000'000))
       ->capture_default_str();
   command->add_flag("--json", arguments->json, "Print one line of JSON, with sizes in bytes");
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

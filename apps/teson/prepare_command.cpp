@@ -1,6 +1,5 @@
 #include <algorithm>
 #include <cstdio>
-#include <memory>
 #include <string>
 #include <vector>
 
@@ -40,7 +39,7 @@ Result<void> show_samples(const job::Config& config, const data::PreparedCorpus&
   return {};
 }
 
-Result<void> run(const PrepareArguments& arguments) {
+Result<void> run_prepare(const PrepareArguments& arguments) {
   TESON_TRY(const auto config, load_job(arguments.file, arguments.overrides));
   if (!job::has_corpus(config)) {
     if (arguments.show > 0)
@@ -63,11 +62,12 @@ Result<void> run(const PrepareArguments& arguments) {
 
 }  // namespace
 
-void add_prepare(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<PrepareArguments>();
-  auto* command = app.add_subcommand("prepare",
-                                     "Tokenize the data ahead of training. Verifies existing token "
-                                     "shards and rebuilds corrupt ones");
+void add_prepare(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("prepare",
+                   "Tokenize the data ahead of training. Verifies existing token "
+                   "shards and rebuilds corrupt ones",
+                   run_prepare);
   command->add_option("file", arguments->file, "TOML configuration")->required();
   add_overrides(*command, arguments->overrides);
   auto* show = command
@@ -79,7 +79,6 @@ void add_prepare(CLI::App& app, int& status) {
       ->add_flag("--json", arguments->json,
                  "Print them as JSON Lines: input_ids, labels and position_ids")
       ->needs(show);
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -1,6 +1,5 @@
 #include <chrono>
 #include <cstdio>
-#include <memory>
 #include <string>
 #include <thread>
 
@@ -35,7 +34,7 @@ Result<std::string> look(const PsArguments& arguments) {
   return report::progress_text({arguments.run}) + processes;
 }
 
-int run(const PsArguments& arguments) {
+int run_ps(const PsArguments& arguments) {
   const bool redraw = arguments.watch && !arguments.json && ::isatty(STDOUT_FILENO) != 0;
   bool seen = false;
   while (true) {
@@ -57,14 +56,12 @@ int run(const PsArguments& arguments) {
 
 }  // namespace
 
-void add_ps(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<PsArguments>();
-  auto* command = app.add_subcommand(
-      "ps", "Show a live run's step, newest checkpoint, hosts, processes and actors");
+void add_ps(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "ps", "Show a live run's step, newest checkpoint, hosts, processes and actors", run_ps);
   add_admin_run(*command, arguments->run);
   command->add_flag("--json", arguments->json, "Print one line of JSON (docs/formats/admin.md)");
   command->add_flag("--watch", arguments->watch, "Refresh every second until the run ends");
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

@@ -1,6 +1,5 @@
 #include <cstdint>
 #include <cstdio>
-#include <memory>
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
@@ -29,15 +28,21 @@ Result<void> replay(const ReplayArguments& arguments) {
   return fail(ErrorKind::failed, explanation.difference);
 }
 
+int run_replay(const ReplayArguments& arguments) {
+  const auto ended = replay(arguments);
+  const bool is_stopped = !ended && ended.error().kind == ErrorKind::aborted;
+  return is_stopped ? ExitStatus::interrupted : status_of(ended);
+}
+
 }  // namespace
 
-void add_replay(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<ReplayArguments>();
-  auto* command =
-      app.add_subcommand("replay",
-                         "Compute a step of a run again from the checkpoint before it, and show "
-                         "its lanes, its largest "
-                         "gradients and its samples with the highest loss. The run is not changed");
+void add_replay(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("replay",
+                   "Compute a step of a run again from the checkpoint before it, and show "
+                   "its lanes, its largest "
+                   "gradients and its samples with the highest loss. The run is not changed",
+                   run_replay);
   command->add_option("run", arguments->run, "Run directory")->required();
   command->add_option("--step", arguments->step, "The step, as in metrics.jsonl")
       ->required()
@@ -50,11 +55,6 @@ void add_replay(CLI::App& app, int& status) {
       ->add_flag("--debug", arguments->debug,
                  "Run a Python model eagerly in this process, and stop in the step with pdb")
       ->excludes("--json");
-  command->callback([arguments, &status] {
-    const auto ended = replay(*arguments);
-    const bool is_stopped = !ended && ended.error().kind == ErrorKind::aborted;
-    status = is_stopped ? ExitStatus::interrupted : status_of(ended);
-  });
 }
 
 }  // namespace teson::apps

@@ -1,5 +1,4 @@
 #include <filesystem>
-#include <memory>
 #include <string>
 #include <vector>
 
@@ -21,7 +20,7 @@ struct ReportArguments {
   std::string prometheus;
 };
 
-Result<void> run(const ReportArguments& arguments) {
+Result<void> run_report(const ReportArguments& arguments) {
   const std::vector<fs::path> runs(arguments.runs.begin(), arguments.runs.end());
   if (!arguments.prometheus.empty()) {
     if (runs.size() > 1)
@@ -40,11 +39,12 @@ Result<void> run(const ReportArguments& arguments) {
 
 }  // namespace
 
-void add_report(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<ReportArguments>();
-  auto* command = app.add_subcommand("report",
-                                     "Write an HTML report with training curves, failures and a "
-                                     "time breakdown, or compare several runs");
+void add_report(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("report",
+                   "Write an HTML report with training curves, failures and a "
+                   "time breakdown, or compare several runs",
+                   run_report);
   command->add_option("runs", arguments->runs, "Run directories")->required();
   auto* output = command->add_option("-o,--output", arguments->output,
                                      "Output file; default: report.html in the run directory, or "
@@ -54,7 +54,6 @@ void add_report(CLI::App& app, int& status) {
           "--prometheus", arguments->prometheus,
           "Write Prometheus metrics to this file instead, for node_exporter's textfile collector")
       ->excludes(output);
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -1,7 +1,6 @@
 // `teson scale` and `teson drain`.
 
 #include <chrono>
-#include <memory>
 #include <string>
 #include <thread>
 
@@ -84,34 +83,31 @@ void add_resize_options(CLI::App& command, ResizeArguments& arguments) {
 
 }  // namespace
 
-void add_scale(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<ResizeArguments>();
+void add_scale(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "scale", "Change a running job's number of replicas, without a restart or a different result",
+      change_size);
   arguments->request.what = cluster::SizeRequest::What::scale;
-  auto* command = app.add_subcommand(
-      "scale",
-      "Change a running job's number of replicas, without a restart or a different result");
   add_resize_options(*command, *arguments);
   command
       ->add_option("--replicas", arguments->request.replicas,
                    "The new number of replicas, which a resumed job keeps")
       ->check(number_from(1, 4096))
       ->required();
-  command->callback([arguments, &status] { status = status_of(change_size(*arguments)); });
 }
 
-void add_drain(CLI::App& app, int& status) {
+void add_drain(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "drain", "Move a running job's replicas off a host at a step boundary, and stop using it",
+      change_size);
   using enum cluster::SizeRequest::What;
-  auto arguments = std::make_shared<ResizeArguments>();
   arguments->request.what = drain;
-  auto* command = app.add_subcommand(
-      "drain", "Move a running job's replicas off a host at a step boundary, and stop using it");
   add_resize_options(*command, *arguments);
   command->add_option("host", arguments->request.host, "Host name, as teson ps lists it")
       ->required();
   command->add_flag_callback(
-      "--undo", [arguments] { arguments->request.what = undrain; },
+      "--undo", [&request = arguments->request] { request.what = undrain; },
       "Let the job use the host again");
-  command->callback([arguments, &status] { status = status_of(change_size(*arguments)); });
 }
 
 }  // namespace teson::apps

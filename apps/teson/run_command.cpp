@@ -1,6 +1,5 @@
 #include <cstdlib>
 #include <filesystem>
-#include <memory>
 #include <string>
 #include <vector>
 
@@ -95,7 +94,7 @@ Result<void> exec_script(RunArguments arguments) {
   return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
 }
 
-int run(const RunArguments& arguments) {
+int run_program(const RunArguments& arguments) {
   std::error_code code;
   if (!std::filesystem::is_regular_file(arguments.command.front(), code)) {
     return report(
@@ -134,13 +133,12 @@ void add_host_failure_options(CLI::App& command, RunArguments& arguments) {
 
 }  // namespace
 
-void add_run(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<RunArguments>();
+void add_run(Commands& commands) {
+  auto [command, arguments] = commands.add(
+      "run", "Run a Python actor program; teson.actor.cluster_hosts() returns the hosts given here",
+      run_program);
   auto& hosts = arguments->hosts;
   auto& pods = arguments->pods;
-  auto* command = app.add_subcommand(
-      "run",
-      "Run a Python actor program; teson.actor.cluster_hosts() returns the hosts given here");
   command->positionals_at_end();
   command->add_option("script", arguments->command, "Python script and its arguments")->required();
   command->add_option("--nodes", hosts.count, "Number of hosts, from SLURM, Kubernetes or --listen")
@@ -171,7 +169,6 @@ void add_run(CLI::App& app, int& status) {
   add_pod_options(*command, on, pods);
   command->add_flag("--print", arguments->print, "Print the Kubernetes manifests and exit")
       ->needs(on);
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

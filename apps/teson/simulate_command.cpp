@@ -1,7 +1,6 @@
 #include <cstdint>
 #include <filesystem>
 #include <map>
-#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -106,7 +105,7 @@ Job hyperpod_job(SimulateArguments& arguments) {
   return {.hosts = 256, .work = 10e6 / (256 * 8)};
 }
 
-Result<void> run(SimulateArguments arguments) {
+Result<void> run_simulate(SimulateArguments arguments) {
   arguments.failures.rate = arguments.percent / 100;
   if (!arguments.like.empty()) TESON_TRY_VOID(learn(arguments));
   Job job{.hosts = arguments.hosts.value_or(256),
@@ -158,10 +157,10 @@ CLI::Option* add_time_format(CLI::App& command, TimeFormat& format) {
 
 }  // namespace
 
-void add_simulate(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<SimulateArguments>();
-  auto* command = app.add_subcommand(
-      "simulate", "Estimate what failures cost a job, and compare recovery strategies");
+void add_simulate(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("simulate", "Estimate what failures cost a job, and compare recovery strategies",
+                   run_simulate);
   auto* hosts = command->add_option("--hosts", arguments->hosts, "Number of hosts; default: 256")
                     ->check(number_from(1, hosts_max));
   auto* days = command->add_option("--days", arguments->days, "Job duration without failures")
@@ -213,7 +212,6 @@ void add_simulate(CLI::App& app, int& status) {
   command->add_option("--seed", arguments->seed, "Random seed")->capture_default_str();
   command->add_option("-o,--output", arguments->output,
                       "Also write an HTML report with a plot over cluster size");
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

@@ -8,19 +8,21 @@
 
 namespace teson::apps {
 
-void add_stacks(CLI::App& app, int& status) {
-  auto run = std::make_shared<std::string>();
-  auto* command = app.add_subcommand(
-      "stacks", "Print the Python and native stacks of a live run's ranks, the odd ones first");
+namespace {
+
+Result<void> print_stacks(const std::string& run) {
+  const auto wait = std::chrono::minutes(1);
+  TESON_TRY(const auto line, cluster::ask_admin(run, R"({"what": "stacks"})", wait));
+  return parse_json(line).map([](const auto& json) { fmt::print("{}", json.value("stacks", "")); });
+}
+
+}  // namespace
+
+void add_stacks(Commands& commands) {
+  auto [command, run] = commands.add(
+      "stacks", "Print the Python and native stacks of a live run's ranks, the odd ones first",
+      print_stacks);
   add_admin_run(*command, *run);
-  command->callback([run, &status] {
-    status = status_of([&]() -> Result<void> {
-      const auto wait = std::chrono::minutes(1);
-      TESON_TRY(const auto line, cluster::ask_admin(*run, R"({"what": "stacks"})", wait));
-      return parse_json(line).map(
-          [](const auto& json) { fmt::print("{}", json.value("stacks", "")); });
-    }());
-  });
 }
 
 }  // namespace teson::apps

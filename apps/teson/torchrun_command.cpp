@@ -4,7 +4,6 @@
 #include <cerrno>
 #include <cstdlib>
 #include <map>
-#include <memory>
 #include <string>
 #include <utility>
 #include <vector>
@@ -177,7 +176,7 @@ bool is_taken_over(const job::RunPaths& paths) {
   return lease.has_seen_holder();
 }
 
-Result<int> run_torchrun(TorchrunArguments& arguments) {
+Result<int> run_job(TorchrunArguments& arguments) {
   TESON_TRY(job::Config config, torchrun_job(arguments));
   cluster::SessionOptions& session = arguments.session;
   cluster::HostsWanted& hosts = session.hosts;
@@ -215,6 +214,12 @@ Result<int> run_torchrun(TorchrunArguments& arguments) {
     TESON_TRY(config.run.dir, runs_here ? folder.claim() : folder.first());
   }
   return cluster::run_session(config, session);
+}
+
+// Like torchrun, it ends with 1 after any failure or signal.
+Result<int> run_torchrun(TorchrunArguments& arguments) {
+  TESON_TRY(const int status, run_job(arguments));
+  return std::min<int>(status, ExitStatus::failed);
 }
 
 // This process becomes python/teson/torchrun/launchers.py, and then `teson torchrun`.
@@ -260,12 +265,12 @@ Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::stri
   return {};
 }
 
-void add_torchrun(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<TorchrunArguments>();
-  auto* command =
-      app.add_subcommand("torchrun",
-                         "Run any distributed script as torchrun does. After a failure, replace "
-                         "the host, restart from the script's own checkpoint and check the resume");
+void add_torchrun(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("torchrun",
+                   "Run any distributed script as torchrun does. After a failure, replace "
+                   "the host, restart from the script's own checkpoint and check the resume",
+                   run_torchrun);
   command->add_option("SCRIPT", arguments->command, "The script and its arguments");
   for (const torchrun::Option& option : torchrun::options()) {
     const std::string_view name = option.name;
@@ -288,19 +293,15 @@ void add_torchrun(CLI::App& app, int& status) {
   for (const auto& [refused, remedy] : refused_options)
     if (auto* option = command->get_option_no_throw(fmt::format("--{}", refused)))
       command->remove_option(option);
-  command->callback([arguments, &status] {
-    const auto ended = run_torchrun(*arguments);
-    status = ended ? std::min<int>(*ended, ExitStatus::failed) : report(ended.error());
-  });
 
-  app.add_subcommand("accelerate",
-                     "`teson accelerate launch …`: teson torchrun with Accelerate's options");
-  app.add_subcommand("deepspeed", "`teson deepspeed …`: teson torchrun with DeepSpeed's options");
+  commands.app.add_subcommand(
+      "accelerate", "`teson accelerate launch …`: teson torchrun with Accelerate's options");
+  commands.app.add_subcommand("deepspeed",
+                              "`teson deepspeed …`: teson torchrun with DeepSpeed's options");
 
-  auto python = std::make_shared<std::string>();
-  auto* keeper = app.add_subcommand("keeper", "Internal: a node of `teson torchrun`")->group("");
-  keeper->add_option("python", *python)->required();
-  keeper->callback([python, &status] { status = status_of(torchrun::run_keeper(*python)); });
+  auto [keeper, python] =
+      commands.add("keeper", "Internal: a node of `teson torchrun`", torchrun::run_keeper);
+  keeper->group("")->add_option("python", *python)->required();
 }
 
 }  // namespace teson::apps

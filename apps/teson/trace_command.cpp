@@ -1,4 +1,3 @@
-#include <memory>
 #include <string>
 
 #include <CLI/CLI.hpp>
@@ -32,7 +31,7 @@ std::string describe(std::string_view trace) {
   return fmt::format("{} handled", counted(handlers, "message"));
 }
 
-Result<void> run(const TraceArguments& arguments) {
+Result<void> run_trace(const TraceArguments& arguments) {
   const auto request = nlohmann::json{{"what", "trace"}, {"seconds", arguments.seconds}}.dump();
   const auto wait = from_seconds(arguments.seconds + extra_seconds);
   TESON_TRY(const std::string trace, cluster::ask_admin(arguments.run, request, wait));
@@ -48,18 +47,18 @@ Result<void> run(const TraceArguments& arguments) {
 
 }  // namespace
 
-void add_trace(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<TraceArguments>();
-  auto* command = app.add_subcommand("trace",
-                                     "Record a live run's actor messages and handlers as a Chrome "
-                                     "trace, for https://ui.perfetto.dev");
+void add_trace(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("trace",
+                   "Record a live run's actor messages and handlers as a Chrome "
+                   "trace, for https://ui.perfetto.dev",
+                   run_trace);
   add_admin_run(*command, arguments->run);
   command->add_option("--seconds", arguments->seconds, "Recording duration")
       ->check(number_from(0.001, 60.0))
       ->capture_default_str();
   command->add_option("-o,--output", arguments->output, "Output file; - for stdout")
       ->capture_default_str();
-  command->callback([arguments, &status] { status = status_of(run(*arguments)); });
 }
 
 }  // namespace teson::apps

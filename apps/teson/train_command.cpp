@@ -1,4 +1,3 @@
-#include <memory>
 #include <string>
 
 #include <CLI/CLI.hpp>
@@ -27,7 +26,7 @@ int debug_job(const job::Config& config, const TrainArguments& arguments) {
   return ExitStatus::done;
 }
 
-int run(TrainArguments& arguments) {
+int run_train(TrainArguments& arguments) {
   settle(arguments);
   // Before signals are taken: it may come from a pipe, and Ctrl-C must end the wait for that.
   auto config = load_job(arguments.file, arguments.overrides);
@@ -84,18 +83,17 @@ void add_profiling(CLI::App& command, cluster::SessionOptions& session) {
 
 }  // namespace
 
-void add_train(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<TrainArguments>();
-  auto* command = app.add_subcommand(
+void add_train(Commands& commands) {
+  auto [command, arguments] = commands.add(
       "train",
       "Train a model; rerun the command to resume from the latest checkpoint. Ctrl-C and SIGTERM "
-      "checkpoint and stop after the current step; SIGUSR1 and SIGUSR2 checkpoint and continue");
+      "checkpoint and stop after the current step; SIGUSR1 and SIGUSR2 checkpoint and continue",
+      run_train);
   command->add_option("file", arguments->file, "TOML configuration (see teson config --explain)")
       ->required();
   add_session_options(*command, *arguments);
   add_debugging(*command, *arguments);
   add_profiling(*command, arguments->session);
-  command->callback([arguments, &status] { status = run(*arguments); });
 }
 
 }  // namespace teson::apps

@@ -1,5 +1,4 @@
 #include <cstdlib>
-#include <memory>
 #include <string>
 
 #include <CLI/CLI.hpp>
@@ -27,13 +26,12 @@ Result<void> become_worker(const WorkerArguments& arguments) {
 }  // namespace
 
 // It has no group, and so is not listed: see cluster::contained_worker_program.
-void add_worker(CLI::App& app, int& status) {
-  auto arguments = std::make_shared<WorkerArguments>();
-  auto* command =
-      app.add_subcommand("worker", "Internal: becomes a worker of this installation")->group("");
+void add_worker(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("worker", "Internal: becomes a worker of this installation", become_worker);
+  command->group("");
   command->add_option("config", arguments->config, "The resolved job, as TOML")->required();
   command->add_flag("--profiled", arguments->is_profiled, "The run is profiled");
-  command->callback([arguments, &status] { status = status_of(become_worker(*arguments)); });
 }
 
 }  // namespace teson::apps

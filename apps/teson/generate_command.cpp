@@ -39,20 +39,18 @@ Result<std::filesystem::path> download_model(const std::string& name) {
   return cluster::download({.name = name, .revision = folder.filename(), .weights = true}, {});
 }
 
-int run_generate(GenerateArguments arguments) {
+Result<void> run_generate(GenerateArguments arguments) {
   if (contains(arguments.checkpoint, '/') && cluster::is_hub_name(arguments.checkpoint)) {
-    const auto folder = download_model(arguments.checkpoint);
-    if (!folder) return report(folder.error());
-    arguments.checkpoint = *folder;
+    TESON_TRY(arguments.checkpoint, download_model(arguments.checkpoint));
   }
   std::error_code code;
   const std::filesystem::path named = arguments.checkpoint;
   if (!is_url(named) && named.filename() != "best" && !std::filesystem::is_directory(named, code)) {
-    return report({ErrorKind::invalid,
-                   fmt::format("'{}' is no folder; give a run's folder or one of its checkpoints/",
-                               arguments.checkpoint)});
+    return fail(ErrorKind::invalid,
+                "'{}' is no folder; give a run's folder or one of its checkpoints/",
+                arguments.checkpoint);
   }
-  return report(
+  return fail(
       exec_worker({"generate", arguments.checkpoint,
                    arguments.question.empty() ? arguments.prompt : arguments.question,
                    fmt::format("{}", arguments.tokens), fmt::format("{}", arguments.temperature),

@@ -111,18 +111,17 @@ bool print_all(std::vector<cluster::LogFile>& files, std::size_t tail, bool cut)
   return std::all_of(last.begin(), last.end(), print) && std::fflush(stdout) == 0;
 }
 
-int run_logs(const LogsArguments& arguments) {
-  auto files = open_logs(arguments);
-  if (!files) return report(files.error());
-  if (!print_all(*files, arguments.tail, !arguments.follow)) return ExitStatus::done;
+Result<void> run_logs(const LogsArguments& arguments) {
+  TESON_TRY(auto files, open_logs(arguments));
+  if (!print_all(files, arguments.tail, !arguments.follow)) return {};
   for (int round = 0; arguments.follow; ++round) {
     const bool goes_on =
         round % run_look_every != 0 || cluster::is_running(arguments.run).value_or(false);
     if (goes_on) std::this_thread::sleep_for(follow_interval);
     // What was written before the end is there by now.
-    if (!print_all(*files, tail_max, !goes_on) || !goes_on) break;
+    if (!print_all(files, tail_max, !goes_on) || !goes_on) break;
   }
-  return ExitStatus::done;
+  return {};
 }
 
 }  // namespace

@@ -34,21 +34,21 @@ Result<std::string> look(const PsArguments& arguments) {
   return report::progress_text({arguments.run}) + processes;
 }
 
-int run_ps(const PsArguments& arguments) {
+Result<void> run_ps(const PsArguments& arguments) {
   const bool redraw = arguments.watch && !arguments.json && ::isatty(STDOUT_FILENO) != 0;
   bool seen = false;
   while (true) {
     const auto text = look(arguments);
     if (!text) {
       // Whoever watches has seen it end.
-      if (!seen || text.error().kind != ErrorKind::disconnected) return report(text.error());
+      if (!seen || text.error().kind != ErrorKind::disconnected) return fail(text.error());
       console::tell(fmt::format("{}\n", text.error().message));
-      return ExitStatus::done;
+      return {};
     }
     fmt::print("{}{}", redraw ? "\x1b[H\x1b[2J" : "", *text);
-    if (!arguments.watch) return ExitStatus::done;
+    if (!arguments.watch) return {};
     if (!arguments.json && !redraw) fmt::print("\n");
-    if (std::fflush(stdout) != 0) return ExitStatus::done;
+    if (std::fflush(stdout) != 0) return {};
     seen = true;
     std::this_thread::sleep_for(watch_interval);
   }

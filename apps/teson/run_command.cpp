@@ -94,14 +94,13 @@ Result<void> exec_script(RunArguments arguments) {
   return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
 }
 
-int run_program(const RunArguments& arguments) {
+Result<void> run_program(const RunArguments& arguments) {
   std::error_code code;
   if (!std::filesystem::is_regular_file(arguments.command.front(), code)) {
-    return report(
-        {ErrorKind::invalid, fmt::format("expected a Python script, but there is no file '{}'",
-                                         arguments.command.front())});
+    return fail(ErrorKind::invalid, "expected a Python script, but there is no file '{}'",
+                arguments.command.front());
   }
-  return status_of(arguments.on.empty() ? exec_script(arguments) : submit_script(arguments));
+  return arguments.on.empty() ? exec_script(arguments) : submit_script(arguments);
 }
 
 void add_host_failure_options(CLI::App& command, RunArguments& arguments) {

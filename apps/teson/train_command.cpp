@@ -17,32 +17,27 @@ struct TrainArguments : SessionArguments {
   bool debug_graph = false;
 };
 
-int debug_job(const job::Config& config, const TrainArguments& arguments) {
+Result<int> debug_job(const job::Config& config, const TrainArguments& arguments) {
   const auto folder = cluster::prepare_debugging(config, arguments.session);
   if (!folder && folder.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
-  if (!folder) return report(folder.error());
-  if (!arguments.debug_folder) return report(cluster::exec_debugging(*folder));
+  if (!folder) return fail(folder.error());
+  if (!arguments.debug_folder) return fail(cluster::exec_debugging(*folder));
   fmt::print("{}\n", folder->string());
   return ExitStatus::done;
 }
 
-int run_train(TrainArguments& arguments) {
+Result<int> run_train(TrainArguments& arguments) {
   settle(arguments);
   // Before signals are taken: it may come from a pipe, and Ctrl-C must end the wait for that.
-  auto config = load_job(arguments.file, arguments.overrides);
-  if (!config) return report(config.error());
-  if (!arguments.run_dir.empty()) config->run.dir = arguments.run_dir;
-  if (arguments.debug || arguments.debug_folder) return debug_job(*config, arguments);
+  TESON_TRY(auto config, load_job(arguments.file, arguments.overrides));
+  if (!arguments.run_dir.empty()) config.run.dir = arguments.run_dir;
+  if (arguments.debug || arguments.debug_folder) return debug_job(config, arguments);
   if (arguments.debug_graph) {
-    if (const std::string key = job::model_parallel_key(config->cluster); !key.empty()) {
-      const auto refusal = fmt::format("--debug-graph runs the whole model: set {} = 1", key);
-      return report(fail(ErrorKind::invalid, refusal).value());
-    }
-    config->train.engine = job::EngineKind::debug;
+    if (const std::string key = job::model_parallel_key(config.cluster); !key.empty())
+      return fail(ErrorKind::invalid, "--debug-graph runs the whole model: set {} = 1", key);
+    config.train.engine = job::EngineKind::debug;
   }
-  const auto status = cluster::run_session(*config, arguments.session);
-  if (!status) return report(status.error());
-  return *status;
+  return cluster::run_session(config, arguments.session);
 }
 
 void add_debugging(CLI::App& command, TrainArguments& arguments) {

@@ -10,6 +10,7 @@
 
 #include "teson/base/check.h"
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/working_memory.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/parallel_for.h"
@@ -311,7 +312,7 @@ class Replacement {
 
   Node copy(ValueId original, ValueId result) const {
     Node made = made_for(node_);
-    made.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::_to_copy", "");
+    made.op = find_operator("aten::_to_copy");
     const c10::IValue none;
     made.arguments = {Argument::of(original),
                       Argument::number(static_cast<std::int64_t>(graph_.at(result).dtype)),

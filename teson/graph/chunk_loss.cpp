@@ -13,6 +13,7 @@
 
 #include "teson/base/append.h"
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
 #include "teson/graph/internal/sort_tokens.h"
@@ -36,7 +37,7 @@ std::int64_t rows_min(Target target, std::int64_t tokens) {
 Node make_node(const char* name, const char* overload, std::vector<Argument> arguments,
                ValueId result) {
   Node node;
-  node.op = c10::Dispatcher::singleton().findSchemaOrThrow(name, overload);
+  node.op = find_operator(name, overload);
   node.arguments = std::move(arguments);
   if (result != no_value) node.results = {result};
   return node;

@@ -1,6 +1,7 @@
 #include <string>
 
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/passes.h"
 
 namespace teson::graph {
@@ -37,8 +38,7 @@ bool balance_attention(Graph& graph) {
     if (node.name() != "teson::flash_attention_backward" ||
         node.arguments[host_positions].is_none())
       continue;
-    node.op = c10::Dispatcher::singleton().findSchemaOrThrow("teson::flash_attention_backward",
-                                                             "balanced");
+    node.op = find_operator("teson::flash_attention_backward", "balanced");
     changed = true;
   }
   return changed;

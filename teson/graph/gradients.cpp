@@ -5,6 +5,7 @@
 
 #include "teson/graph/gpu/add_product.h"
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/loops.h"
 #include "teson/graph/parallel_for.h"
@@ -116,7 +117,7 @@ bool add_product(Graph& graph, std::vector<Node*>& readers, Node& node) {
   if (dtype != at::kFloat && !is_mixed) return false;
   const ValueId gradient = take_from_sum(graph, readers, node.results[0]);
   if (gradient == no_value) return false;
-  node.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::addmm_", "");
+  node.op = find_operator("aten::addmm_");
   node.arguments = {Argument::of(gradient), node.arguments[0], node.arguments[1],
                     Argument::number(1), Argument::number(1)};
   if (is_mixed) {

@@ -5,6 +5,7 @@
 
 #include "teson/base/contains.h"
 #include "teson/graph/graph.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/passes.h"
 
 namespace teson::graph {
@@ -36,7 +37,7 @@ class NormWidening {
 
   void add(const Node& norm, const char* name, const char* overload, std::vector<Argument> first,
            ValueId result) {
-    Node node{.op = c10::Dispatcher::singleton().findSchemaOrThrow(name, overload),
+    Node node{.op = find_operator(name, overload),
               .arguments = std::move(first),
               .results = {result},
               .phase = norm.phase,

@@ -5,6 +5,7 @@
 #include <torch/library.h>
 
 #include "teson/graph/gpu/kernel_check.h"
+#include "teson/graph/internal/find_operator.h"
 
 namespace teson::graph::gpu {
 namespace {
@@ -28,7 +29,7 @@ TORCH_LIBRARY_FRAGMENT(teson, library) {
 }  // namespace
 
 c10::OperatorHandle add_product_operator() {
-  return c10::Dispatcher::singleton().findSchemaOrThrow("teson::addmm_", "");
+  return find_operator("teson::addmm_");
 }
 
 Result<void> check_add_product(c10::Device device) {

@@ -4,6 +4,8 @@
 #include <ATen/ops/mm.h>
 #include <torch/library.h>
 
+#include "teson/graph/internal/find_operator.h"
+
 namespace teson::graph::gpu {
 namespace {
 
@@ -34,11 +36,11 @@ TORCH_LIBRARY_FRAGMENT(teson, library) {
 }  // namespace
 
 c10::OperatorHandle write_product_operator() {
-  return c10::Dispatcher::singleton().findSchemaOrThrow("teson::mm_", "");
+  return find_operator("teson::mm_");
 }
 
 c10::OperatorHandle add_rows_operator() {
-  return c10::Dispatcher::singleton().findSchemaOrThrow("teson::add_rows_", "");
+  return find_operator("teson::add_rows_");
 }
 
 }  // namespace teson::graph::gpu

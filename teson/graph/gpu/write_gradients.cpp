@@ -6,6 +6,7 @@
 
 #include "teson/graph/gpu/add_product.h"
 #include "teson/graph/gpu/gradient_operators.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/memory_plan.h"
 
@@ -150,7 +151,7 @@ class GradientRewriter {
     const auto result = static_cast<ValueId>(graph_.values.size());
     graph_.values.push_back(std::move(all));
     after_.emplace(place,
-                   Node{.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::cat", ""),
+                   Node{.op = find_operator("aten::cat"),
                         .arguments = {{.values = parts, .list = true}, Argument::number(axis)},
                         .results = {result}});
     return result;

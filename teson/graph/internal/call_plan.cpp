@@ -4,6 +4,7 @@
 
 #include "teson/base/contains.h"
 #include "teson/graph/calls.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/functional.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/parallel/mesh_operators.h"
@@ -26,7 +27,7 @@ PlannedCall plan_call(const Graph& graph, std::size_t place) {
   if (!node.adds_to.empty()) {
     call.op = node.op;
   } else if (copied_argument(node)) {
-    call.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::copy_", "");
+    call.op = find_operator("aten::copy_");
   } else {
     const bool all_defined = !contains(node.results, no_value);
     if (all_defined && !reduces_in_its_result(graph, node)) call.op = writing_to_results(*node.op);

@@ -10,6 +10,7 @@
 #include <torch/csrc/autograd/function.h>
 
 #include "teson/graph/capture.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/functional.h"
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/internal/shapes.h"
@@ -56,8 +57,7 @@ const c10::OperatorHandle& aten(const char* name) {
   thread_local std::unordered_map<std::string, c10::OperatorHandle> known;
   const auto found = known.find(name);
   if (found != known.end()) return found->second;
-  return known.emplace(name, c10::Dispatcher::singleton().findSchemaOrThrow(name, ""))
-      .first->second;
+  return known.emplace(name, find_operator(name)).first->second;
 }
 
 // Another operator that does the same, for those that do more than they declare.

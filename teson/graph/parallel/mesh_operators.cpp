@@ -5,6 +5,8 @@
 #include <ATen/ops/empty.h>
 #include <torch/library.h>
 
+#include "teson/graph/internal/find_operator.h"
+
 namespace teson::graph {
 namespace {
 
@@ -34,7 +36,7 @@ at::Tensor transfer(const char* name, const at::Tensor& input, std::int64_t elem
                         input.storage_offset() * input.element_size() % 4 == 0;
   const at::Tensor wide = is_whole ? input : input.to(at::kFloat);
   arguments.insert(arguments.begin(), wide.contiguous());
-  c10::Dispatcher::singleton().findSchemaOrThrow(name, "").callBoxed(arguments);
+  find_operator(name).callBoxed(arguments);
   return arguments.front().toTensor().to(input.scalar_type());
 }
 

@@ -18,6 +18,7 @@
 
 #include "teson/base/contains.h"
 #include "teson/graph/first_line.h"
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/recorder.h"
 #include "teson/graph/parallel/distributed_values.h"
@@ -125,11 +126,11 @@ class Partitioner {
         node.arguments[4].constant.toScalar().toDouble() != 1)
       return false;
     const ValueId bias = operands[0], result = node.results[0];
-    Node part{.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::mm", ""),
+    Node part{.op = find_operator("aten::mm"),
               .arguments = {node.arguments[1], node.arguments[2]},
               .results = {result}};
     replay(part);
-    part.op = c10::Dispatcher::singleton().findSchemaOrThrow("aten::add", "Tensor");
+    part.op = find_operator("aten::add", "Tensor");
     part.arguments = {Argument::of(result), Argument::of(bias), Argument::number(1)};
     replay(part);
     return true;

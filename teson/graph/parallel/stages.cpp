@@ -5,6 +5,7 @@
 #include <span>
 #include <utility>
 
+#include "teson/graph/internal/find_operator.h"
 #include "teson/graph/internal/geometry.h"
 #include "teson/graph/internal/index.h"
 #include "teson/graph/internal/round_up.h"
@@ -166,7 +167,7 @@ class StageAssignment {
 
 Node operator_node(const char* name, Phase phase) {
   Node node;
-  node.op = c10::Dispatcher::singleton().findSchemaOrThrow(name, "");
+  node.op = find_operator(name);
   node.phase = phase;
   return node;
 }

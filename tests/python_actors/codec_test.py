@@ -53,12 +53,8 @@ def libraries():
     return map(importlib.import_module, ("numpy", "torch"))
 
 
-def encoded(value):
-    return codec.to_bytes(*codec.encode(value))
-
-
 def sent(value):
-    return codec.decode(memoryview(encoded(value)))
+    return codec.decode(memoryview(codec.encode(value)))
 
 
 def random_value(dice, leaves, depth=3):
@@ -145,7 +141,8 @@ def test_a_message_cannot_name_code():
         ("bytearray", (1 << 40,)),
         ("array", ("|O8", (0,))),
     ]:
-        data = memoryview(struct.pack("<cq", b"x", 0) + encoded(builder) + encoded(arguments))
+        head = struct.pack("<cq", b"x", 0)
+        data = memoryview(head + codec.encode(builder) + codec.encode(arguments))
         raised(ValueError, lambda data=data: codec.decode(data))
     assert "this" not in sys.modules
 
@@ -156,7 +153,7 @@ def test_damaged_messages_raise_value_error():
     leaves = [*LEAVES, torch.ones(2, 3), torch.ones(0, 2), numpy.ones((2, 1)), numpy.int8(1)]
     for _ in range(500):
         value = random_value(dice, leaves)
-        whole, decode = encoded(value), codec.decode
+        whole, decode = codec.encode(value), codec.decode
         cut = memoryview(whole)[: dice.randrange(len(whole))]
         raised(ValueError, functools.partial(decode, cut))
         for _ in range(20):

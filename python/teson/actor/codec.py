@@ -20,9 +20,6 @@ from collections.abc import Iterable
 from typing import Any, Callable
 
 from . import arrays, names
-from .arrays import to_bytes as to_bytes
-
-_INLINE_BYTES_MAX = 16 << 10
 
 _WORD, _REAL = struct.Struct("<cq"), struct.Struct("<cd")
 _pack, _unpack, _HEAD_BYTES = _WORD.pack, _WORD.unpack_from, _WORD.size
@@ -39,14 +36,19 @@ class _Unsendable(Exception):
         self.path: list[object] = []
 
 
-def encode(value: object) -> arrays.Message:
-    """Returns the arguments of `to_bytes`. They may point into the value's tensors."""
+def encode(value: object) -> bytes:
+    """Raises TypeError, with the place in `value`, for a part that is not data."""
     pieces: list[Any] = []
     try:
         _write(value, pieces)
-    except (_Unsendable, RecursionError) as error:
-        raise _refusal(error, "the result") from None
-    return arrays.gather(pieces)
+    except _Unsendable as error:
+        place = "".join(f"[{key!r}]" for key in error.path)
+        raise TypeError(f"cannot send the result{place} ({error.kind}): {error.remedy}") from None
+    except RecursionError:
+        raise TypeError(
+            "cannot send the result: it contains itself, or is nested too deeply"
+        ) from None
+    return arrays.to_bytes(*arrays.gather(pieces))
 
 
 def decode(data: memoryview) -> Any:
@@ -58,13 +60,6 @@ def decode(data: memoryview) -> Any:
     if end != len(data):
         raise ValueError(f"cannot decode a message: it ends after {end} of {len(data)} bytes")
     return value
-
-
-def _refusal(error: Exception, subject: str) -> TypeError:
-    if not isinstance(error, _Unsendable):
-        return TypeError(f"cannot send {subject}: it contains itself, or is nested too deeply")
-    place = "".join(f"[{key!r}]" for key in error.path)
-    return TypeError(f"cannot send {subject}{place} ({error.kind}): {error.remedy}")
 
 
 def _write(value: Any, out: list[Any]) -> None:
@@ -98,8 +93,7 @@ def _write(value: Any, out: list[Any]) -> None:
     elif cls is bool:
         out.append(_pack(b"?", value))
     elif cls is bytes:
-        is_small = len(value) <= _INLINE_BYTES_MAX
-        out += _pack(b"b", len(value)), value if is_small else arrays.from_bytes(value)
+        out += _pack(b"b", len(value)), value
     else:
         _write_built(value, out)
 

@@ -229,7 +229,7 @@ class ValueWriter:
         self._ends: dict[int, int] | None = collections.Counter() if keeps_shards else None
         self.size = 0
         try:
-            skeleton = codec.to_bytes(*codec.encode(map_leaves(self._take, value)))
+            skeleton = codec.encode(map_leaves(self._take, value))
         except (TypeError, RecursionError) as error:
             reason = str(error).partition("the result")[2].partition("): ")[0]
             raise Refusal(

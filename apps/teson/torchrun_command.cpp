@@ -2,7 +2,6 @@
 #include <array>
 #include <cctype>
 #include <cerrno>
-#include <cstdlib>
 #include <map>
 #include <string>
 #include <utility>

@@ -1,7 +1,6 @@
 #include "teson/engine/exported/exported_module.h"
 
 #include <exception>
-#include <utility>
 
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/empty.h>

@@ -6,7 +6,6 @@
 #include <optional>
 #include <set>
 #include <stdexcept>
-#include <utility>
 #include <vector>
 
 #include <ATen/core/Reduction.h>

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <numeric>
-#include <utility>
 
 #include "teson/base/append.h"
 #include "teson/base/hash.h"

@@ -37,6 +37,7 @@ plugins:
 nav:
   - Home: index.md
   - Start: [install.md, quickstart.md, concepts/overview.md, concepts/restart.md, troubleshooting.md, guides/to_pytorch.md]
+  - FAQ: [faq/torchrun.md, faq/torchft.md, faq/accelerate.md, faq/monarch.md]
   - teson torchrun:
       - guides/torchrun.md
       - guides/torchrun_resume.md

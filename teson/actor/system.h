@@ -73,6 +73,8 @@ struct ListenOptions {
   std::function<void(const Host&)> on_joined{};
   /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
   std::shared_ptr<net::Tls> tls{};
+  /// How many agents and processes may connect at once, as when a large mesh is replaced.
+  std::size_t expected_peers = 0;
 };
 
 /// Answers a program's own admin requests, with one line. It gets each line that is no request of

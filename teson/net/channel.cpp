@@ -59,10 +59,11 @@ std::unique_ptr<Channel> Channel::adopt(Loop& loop, Fd fd, HandshakeRole role,
 
 Result<std::unique_ptr<AuthenticatedListener>> listen_for_channels(
     Loop& loop, const Address& address, ChannelOptions options,
-    std::function<void(std::unique_ptr<Channel>)> on_accept) {
+    std::function<void(std::unique_ptr<Channel>)> on_accept, std::size_t expected_peers) {
   AuthenticatedListenerOptions listening{.handshake = options.handshake,
                                          .handshake_deadline = options.handshake_deadline,
-                                         .tls = options.tls};
+                                         .tls = options.tls,
+                                         .expected_peers = expected_peers};
   return AuthenticatedListener::listen(
       loop, address, std::move(listening),
       [&loop, options = std::move(options), on_accept = std::move(on_accept)](

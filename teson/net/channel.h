@@ -182,8 +182,9 @@ class Channel {
 
 /// Accepts channels at an address. `on_accept` runs on the loop's thread with each, not yet
 /// started: keep it and start() it, or drop it to refuse. Accepted channels outlive the listener.
+/// `expected_peers` is as in AuthenticatedListenerOptions.
 Result<std::unique_ptr<AuthenticatedListener>> listen_for_channels(
     Loop& loop, const Address& address, ChannelOptions options,
-    std::function<void(std::unique_ptr<Channel>)> on_accept);
+    std::function<void(std::unique_ptr<Channel>)> on_accept, std::size_t expected_peers = 0);
 
 }  // namespace teson::net

@@ -79,6 +79,12 @@ add_test(NAME jobs_simulated.torchrun.951231033011 COMMAND teson_simulated_jobs 
 add_test(NAME jobs_simulated.128_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 128)
 add_test(NAME jobs_simulated_256_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 256)
 set_tests_properties(jobs_simulated_256_replicas PROPERTIES LABELS soak TIMEOUT 7200)
+add_test(NAME jobs_simulated_restart_of_256_nodes
+  COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/restart_scaling.py $<TARGET_FILE:teson_simulated_jobs> 256)
+set_tests_properties(jobs_simulated_restart_of_256_nodes PROPERTIES LABELS soak TIMEOUT 7200)
+add_test(NAME jobs_simulated.restart_of_48_nodes
+  COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/restart_scaling.py $<TARGET_FILE:teson_simulated_jobs> 48)
+set_tests_properties(jobs_simulated.restart_of_48_nodes PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
 # These are the counts of `make soak ALL=1`; see teson/actor/testing/soak.h.
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --soak --seeds 4000)
 add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --soak --seeds 1200)

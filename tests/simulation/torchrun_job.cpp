@@ -29,7 +29,6 @@ using cluster::torchrun::NodeLink;
 using cluster::torchrun::NodeObserver;
 
 constexpr auto rendezvous_address = "tcp:host0:7000";
-constexpr std::int64_t last_torchrun_step = 40;
 constexpr std::int64_t steps_per_save = 5;
 
 std::string rendezvous_secret() {
@@ -145,6 +144,7 @@ class TorchrunJob::Node {
 
   void start(const nlohmann::json& message) {
     rank_ = message["first_rank"];
+    job_.started_at_ = now();
     report("joined", {{"world_size", message["world_size"]}});
     report("stage_began", {});
     const auto [attempt, is_new] = job_.attempts_.try_emplace(inbox_.order->instance);
@@ -184,7 +184,7 @@ class TorchrunJob::Node {
 
   void train() {
     is_evaluating_ = false;
-    if (step() == last_torchrun_step) return exit(/*is_clean=*/true);
+    if (step() == job_.last_step_) return exit(/*is_clean=*/true);
     if (is_due(step() + 1) && attempt_->strike != Strike::torn_save) return strike();
     attempt_->issued[rank_] = count_ + 1;
     if (std::ranges::min(attempt_->issued) <= count_ || attempt_->blocked == count_ + 1) {
@@ -269,6 +269,7 @@ class TorchrunJob::Node {
   }
 
   void fail(const std::string& cause) {
+    job_.failed_at_ = std::min(job_.failed_at_, now());
     report("failed", {{"cause", cause}, {"traceback", ""}});
     exit(/*is_clean=*/false);
   }
@@ -295,20 +296,26 @@ class TorchrunJob::Node {
 };
 
 TorchrunJob::TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed,
-                         const std::filesystem::path& folder)
+                         const std::filesystem::path& folder, int timed_nodes)
     : scheduler_(scheduler),
       random_({seed, 1}),
       paths_{folder / "run"},
-      nodes_(2 + static_cast<int>(random_.below(3))),
-      nodes_min_(nodes_ > 2 && random_.below(2) == 0 ? 2 : 0),
+      is_timed_(timed_nodes > 0),
+      nodes_(is_timed_ ? timed_nodes : 2 + static_cast<int>(random_.below(3))),
+      nodes_min_(!is_timed_ && nodes_ > 2 && random_.below(2) == 0 ? 2 : 0),
       spares_(static_cast<int>(random_.below(2))),
-      starts_over_(random_.below(8) == 0),
-      takes_snapshots_(!starts_over_ && nodes_min_ == 0 && seed % 2 == 1) {}
+      starts_over_(!is_timed_ && random_.below(8) == 0),
+      takes_snapshots_(!is_timed_ && !starts_over_ && nodes_min_ == 0 && seed % 2 == 1) {}
 
 // A strike follows a new step, and keeps clear of the planned restarts that follow a checkpoint.
 TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
   sizes_.push_back(world_size);
   cut_host_.reset();
+  if (is_timed_) {
+    return {.issued = std::vector<std::int64_t>(world_size),
+            .strike = Strike::kill,
+            .step = furthest_step_ == 0 ? last_step_ : 0};
+  }
   const auto strike = static_cast<Strike>(random_.below(9));
   const auto saves = furthest_step_ / steps_per_save + 2 + static_cast<int>(random_.below(2));
   const bool is_in_save = strike == Strike::torn_save;
@@ -320,13 +327,15 @@ TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
 
 void TorchrunJob::run() {
   const std::string keeper = cluster::program_folder() / "teson";
-  cluster_.emplace(scheduler_, sim::ClusterOptions{},
+  sim::ClusterOptions options;
+  if (is_timed_) options.network = {.delay_max = 50ms, .slow_share = 0};
+  cluster_.emplace(scheduler_, options,
                    sim::Cluster::Programs{{"controller", [this] { run_controller(); }},
                                           {"agent", [this] { run_agent(); }},
                                           {keeper, [this] { Node(*this).run(); }}});
   cluster_->start(0, "controller");
   for (int host = 1; host <= nodes_ + spares_; ++host)
-    boots_[host] = now() + sim::draw(random_, 20s);
+    boots_[host] = now() + sim::draw(random_, is_timed_ ? 1s : 20s);
   for (const Instant limit = now() + 50min; !end_ && now() < limit; sleep_for(200ms)) {
     if (const auto host = std::exchange(doomed_host_, {})) {
       cluster_->lose_host(*host);
@@ -336,9 +345,8 @@ void TorchrunJob::run() {
       if (now() >= at && boots_.erase(host) > 0) cluster_->start(host, "agent");
   }
   if (!end_) return (void)faults_.emplace_back("the run does not come to its end");
-  if (has_started_over_
-          ? !end_->reason.starts_with("wrong resume")
-          : end_->kind != job::EndKind::completed || summary_.steps != last_torchrun_step)
+  if (has_started_over_ ? !end_->reason.starts_with("wrong resume")
+                        : end_->kind != job::EndKind::completed || summary_.steps != last_step_)
     faults_.push_back(fmt::format("it ends after step {}: {}", summary_.steps, end_->reason));
   if (!snapshots_.empty()) faults_.push_back(fmt::format("it leaves {}", snapshots_));
   check_blame();
@@ -428,6 +436,11 @@ void TorchrunJob::run_agent() {
                                                 .launcher = cluster_->launcher()});
   if (!server) exit_at_once(1);
   Latch().wait();
+}
+
+std::string TorchrunJob::traffic() const {
+  if (!is_timed_) return "";
+  return fmt::format("\nown share of the restart: {:.2f} s", to_seconds(started_at_ - failed_at_));
 }
 
 std::string TorchrunJob::summary() const {

@@ -21,12 +21,15 @@ namespace teson::simulation {
 /// whoever reports first. The public functions are those of JobScenario.
 class TorchrunJob {
  public:
-  TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed, const std::filesystem::path& folder);
+  /// With `timed_nodes`, the job has that many nodes, a call takes 50 ms on average, and one rank is
+  /// killed. `traffic` then gives the time from that kill until the last node starts its rank again.
+  TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed, const std::filesystem::path& folder,
+              int timed_nodes = 0);
 
   void run();
   const std::vector<std::string>& faults() const { return faults_; }
   std::string summary() const;
-  static std::string traffic() { return ""; }
+  std::string traffic() const;
   const std::string& story() const { return story_; }
 
  private:
@@ -61,6 +64,8 @@ class TorchrunJob {
   sim::Scheduler& scheduler_;
   CounterRandom random_;
   const job::RunPaths paths_;
+  const bool is_timed_;
+  const std::int64_t last_step_ = is_timed_ ? 7 : 40;
   const int nodes_, nodes_min_, spares_;
   const bool starts_over_;  ///< the script ignores its checkpoints
   const bool takes_snapshots_;
@@ -74,6 +79,8 @@ class TorchrunJob {
   std::map<std::string, std::map<int, std::int64_t>> snapshots_;  ///< each stored part's step
   std::int64_t furthest_step_ = 0;
   bool has_started_over_ = false;
+  Instant failed_at_ = Instant::max();       ///< the first failure of a rank
+  Instant started_at_{};                     ///< the latest start of a rank
   std::vector<int> sizes_;                   ///< of the attempts
   std::vector<std::string> causes_;          ///< a part of what each failure must be called
   std::map<Instant, std::string> suspects_;  ///< how each stall's warning must end

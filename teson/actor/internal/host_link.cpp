@@ -152,23 +152,25 @@ Actor<HostAgent> HostLink::agent() const {
   return {runtime_.node, {id_, actor_}, start_deadline};
 }
 
-Result<std::shared_ptr<ProcLife>> HostLink::start(std::uint64_t proc, const ChildSpec& spec,
-                                                  const ProcTicket& ticket,
-                                                  const ProcOptions& options) {
+HostLink::Started HostLink::start(std::uint64_t proc, const ChildSpec& spec,
+                                  const ProcTicket& ticket, const ProcOptions& options) {
   // Its end may be told before the call that starts it has returned.
   const auto life = std::make_shared<AgentLife>(shared_from_this(), proc);
   {
     std::lock_guard lock(mutex_);
-    if (gone_) return Failure(*gone_);
+    if (gone_) return [error = *gone_] { return Failure(error); };
     lives_[proc] = life;
   }
   HostProc wanted = for_agent(spec);
   wanted.proc = proc;
   wanted.ticket = ticket;
   wanted.parent_death_signal = options.parent_death_signal;
-  TESON_TRY(const std::int64_t pid, agent().call<&HostAgent::start>(wanted).wait());
-  life->set_pid(pid);
-  return life;
+  auto call = agent().call<&HostAgent::start>(wanted);
+  return [life, call]() mutable -> Result<std::shared_ptr<ProcLife>> {
+    TESON_TRY(const std::int64_t pid, call.wait());
+    life->set_pid(pid);
+    return life;
+  };
 }
 
 void HostLink::keep_standbys(const ChildSpec& spec, std::size_t count) {

@@ -55,8 +55,11 @@ class HostLink : public std::enable_shared_from_this<HostLink> {
   std::pair<std::uint64_t, std::uint64_t> spawn(SpawnRequest request, std::string arguments) const;
   /// Whether this was its agent's connection, which was cut.
   bool is_resumed_by(const LinkHello& hello) const;
-  Result<std::shared_ptr<ProcLife>> start(std::uint64_t proc, const ChildSpec& spec,
-                                          const ProcTicket& ticket, const ProcOptions& options);
+  /// Waits for the agent's answer to `start`. It must be called once.
+  using Started = std::function<Result<std::shared_ptr<ProcLife>>()>;
+  /// Asks the agent to start a process, and returns at once.
+  Started start(std::uint64_t proc, const ChildSpec& spec, const ProcTicket& ticket,
+                const ProcOptions& options);
   void signal(std::uint64_t proc, int number);
   void keep_standbys(const ChildSpec& spec, std::size_t count);
   /// Loop's thread: what an agent has told.

@@ -35,11 +35,11 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
   options.tls = tls;
   options.handshake = handshake_options(door.secret, hello_);
   options.resumable = true;
-  TESON_TRY(listener_, net::listen_for_channels(loop_, door.address, std::move(options),
-                                                [this, on_host = std::move(on_host)](
-                                                    std::unique_ptr<net::Channel> channel) {
-                                                  accept(std::move(channel), on_host);
-                                                }));
+  const auto on_accept = [this, on_host](std::unique_ptr<net::Channel> channel) {
+    accept(std::move(channel), on_host);
+  };
+  TESON_TRY(listener_, net::listen_for_channels(loop_, door.address, std::move(options), on_accept,
+                                                door.expected_peers));
   std::lock_guard lock(mutex_);
   secret_ = door.secret;
   has_certificates_ = tls != nullptr;

@@ -176,15 +176,15 @@ Result<std::shared_ptr<HostLink>> MeshState::host_for(std::size_t rank, std::siz
 Result<void> MeshState::start_all() {
   for (std::size_t rank = 0; rank < first_ranks_; ++rank) {
     TESON_TRY(const auto places, places_for(rank, 1, Where::best));
-    TESON_TRY(auto proc, start(rank, 0, places.front()));
+    TESON_TRY(auto proc, start(rank, 0, places.front())());
     std::lock_guard lock(mutex_);
     procs_[rank] = std::move(proc);
   }
   return {};
 }
 
-Result<std::shared_ptr<RemoteProc>> MeshState::start(std::size_t rank, std::uint64_t incarnation,
-                                                     const std::shared_ptr<HostLink>& host) {
+MeshState::Finish MeshState::start(std::size_t rank, std::uint64_t incarnation,
+                                   const std::shared_ptr<HostLink>& host) {
   Welcome welcome{.wire = wire_hash(),
                   .proc = runtime_.next_proc++,
                   .rank = rank,
@@ -204,11 +204,14 @@ Result<std::shared_ptr<RemoteProc>> MeshState::start(std::size_t rank, std::uint
                               [weak](const ProcExit& exit) {
                                 if (const auto self = weak.lock()) self->ended(exit);
                               }};
-  const auto started = placement_.guests ? proc->await_guest(std::move(hooks))
-                       : host            ? proc->start_on(host, std::move(hooks))
-                                         : proc->start_child(std::move(hooks));
-  if (!started) return fail(in_rank(started.error(), rank));
-  return proc;
+  const auto answer = host ? proc->start_on(host, hooks) : nullptr;
+  return [=, this]() -> Result<std::shared_ptr<RemoteProc>> {
+    const auto started = answer              ? answer()
+                         : placement_.guests ? proc->await_guest(hooks)
+                                             : proc->start_child(hooks);
+    if (!started) return fail(in_rank(started.error(), rank));
+    return proc;
+  };
 }
 
 void MeshState::wake() const {
@@ -373,11 +376,17 @@ Result<void> MeshState::replace(std::size_t rank, std::size_t count) {
   }
   end_all(old);
   TESON_TRY(const auto places, places_for(rank, count, Where::best));
+  // All agents are asked before any is awaited, so that a thousand hosts take as long as one.
+  std::vector<Finish> starts(count);
+  for (std::size_t i = 0; i < count; ++i)
+    starts[i] = start(rank + i, incarnations[i], places[i]);
+  Result<void> outcome;
   for (std::size_t i = 0; i < count; ++i) {
-    TESON_TRY(auto started, start(rank + i, incarnations[i], places[i]));
-    put(rank + i, std::move(started));
+    const auto started = starts[i]();
+    if (started) put(rank + i, *started);
+    if (outcome && !started) outcome = Failure(started.error());
   }
-  return {};
+  return outcome;
 }
 
 Result<void> MeshState::move(std::size_t rank, std::size_t count) {
@@ -389,7 +398,7 @@ Result<void> MeshState::move(std::size_t rank, std::size_t count) {
   TESON_TRY(const auto places, places_for(rank, count, Where::elsewhere));
   std::vector<std::shared_ptr<RemoteProc>> fresh;
   for (std::size_t i = 0; i < count; ++i) {
-    auto started = start(rank + i, incarnation(rank + i) + 1, places[i]);
+    auto started = start(rank + i, incarnation(rank + i) + 1, places[i])();
     if (!started) {
       end_all(fresh);
       return Failure(std::move(started).error());

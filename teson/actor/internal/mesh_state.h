@@ -102,9 +102,10 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   Error stopped_error(std::size_t rank) const;
   /// `aborted` after stop.
   Result<void> check_runs() const;
-  /// `host`: null for this one.
-  Result<std::shared_ptr<RemoteProc>> start(std::size_t rank, std::uint64_t incarnation,
-                                            const std::shared_ptr<HostLink>& host);
+  /// Completes a start, and must be called once.
+  using Finish = std::function<Result<std::shared_ptr<RemoteProc>>()>;
+  /// Asks the agent of `host` for a process, without waiting. `host`: null for this one.
+  Finish start(std::size_t rank, std::uint64_t incarnation, const std::shared_ptr<HostLink>& host);
   /// Living ranks by host.
   using Load = std::map<const HostLink*, std::size_t>;
   Load load() const;

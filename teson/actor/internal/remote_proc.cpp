@@ -79,16 +79,21 @@ Result<void> RemoteProc::start_child(Hooks hooks) {
   return {};
 }
 
-Result<void> RemoteProc::start_on(const std::shared_ptr<HostLink>& host, Hooks hooks) {
+std::function<Result<void>()> RemoteProc::start_on(const std::shared_ptr<HostLink>& host,
+                                                   Hooks hooks) {
   host_ = host;
-  TESON_TRY(const ProcTicket ticket, runtime_.links.expect(shared_from_this(), welcome_));
-  auto life = host->start(id(), spec(options_, place_), ticket, options_);
-  if (!life) {
-    runtime_.links.forget(id());
-    return fail(std::move(life).error().in(fmt::format("host '{}'", host->name())));
-  }
-  begin(std::move(*life), std::move(hooks));
-  return {};
+  const auto ticket = runtime_.links.expect(shared_from_this(), welcome_);
+  if (!ticket) return [ticket] { return Failure(ticket.error()); };
+  const auto started = host->start(id(), spec(options_, place_), *ticket, options_);
+  return [this, started, hooks = std::move(hooks)]() -> Result<void> {
+    auto life = started();
+    if (!life) {
+      runtime_.links.forget(id());
+      return fail(std::move(life).error().in(fmt::format("host '{}'", host_->name())));
+    }
+    begin(std::move(*life), hooks);
+    return {};
+  };
 }
 
 Result<void> RemoteProc::await_guest(Hooks hooks) {

@@ -40,8 +40,9 @@ class RemoteProc : public std::enable_shared_from_this<RemoteProc> {
   /// Starts the process as a child of this one, with a socket of its own.
   Result<void> start_child(Hooks hooks);
   static ChildSpec spec(const ProcOptions& options, const ProcPlace& place);
-  /// Has a host agent start it; it then attaches over the network.
-  Result<void> start_on(const std::shared_ptr<HostLink>& host, Hooks hooks);
+  /// Has a host agent start it; it then attaches over the network. Returns at once, with a function
+  /// that waits for the agent's answer and must be called once.
+  std::function<Result<void>()> start_on(const std::shared_ptr<HostLink>& host, Hooks hooks);
   /// Waits for a process that an external launcher starts with guest_ticket().
   Result<void> await_guest(Hooks hooks);
   /// Loop's thread: for a host agent, which has started by itself.

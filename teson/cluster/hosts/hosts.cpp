@@ -267,7 +267,10 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
     if (const auto living = watch.lock()) living->add(host);
   };
   TESON_TRY(hosts->address_,
-            system.listen({.address = address, .secret = folder.secret(), .on_joined = joined}));
+            system.listen({.address = address,
+                           .secret = folder.secret(),
+                           .on_joined = joined,
+                           .expected_peers = static_cast<std::size_t>(config.cluster.workers())}));
   TESON_TRY_VOID(write_file_atomic(hosts->address_file_, hosts->address_.to_string()));
   auto commands = agent_commands(wanted, folder.paths(), config.run.name,
                                  fmt::format("{} {}", hosts->address_.to_string(), folder.secret()),

@@ -50,7 +50,10 @@ TimedRun timed_run(const FailureRate& rate, int slow_steps) {
 }
 
 TEST(CheckpointTimer, the_stall_and_the_failure_rate_set_the_interval) {
-  const FailureRate hourly(2000, {}, second(0));
+  // A thousand failures in as many hours outweigh the few calm hours that follow.
+  FailureRate hourly(2000, {}, second(-3'600'000));
+  for (int failure = 0; failure < 1004; ++failure)
+    hourly.add_failure();
   EXPECT_EQ(timed_run(hourly, 0).last_pause, 80);   // four writes
   EXPECT_EQ(timed_run(hourly, 2).last_pause, 120);  // the root of 2 × 2 × 3,600
   EXPECT_EQ(timed_run(hourly, 8).last_pause, 240);
@@ -72,10 +75,20 @@ TEST(FailureRate, it_counts_rollbacks_but_neither_stops_nor_the_time_between_ses
                    {at(0, started), at(500, resumed), at(1000, finished), at(9000, started),
                     at(9010, resumed), planned, at(9400, resumed)},
                    second(0));
-  EXPECT_EQ(rate.mtbf_seconds(second(0)), (600 + 1400) / 2);
+  EXPECT_EQ(rate.mtbf_seconds(second(0)), (120 + 1400) / 2);
   rate.add_failure();
-  EXPECT_EQ(rate.mtbf_seconds(second(4000)), 2000);
+  EXPECT_EQ(rate.mtbf_seconds(second(4480)), 2000);
   EXPECT_EQ(rate.mtbf_seconds(second(4'000'000)), 86'400);
+}
+
+TEST(FailureRate, a_calm_record_outweighs_the_rate_that_is_usual_for_so_many_nodes) {
+  FailureRate rate(2000, {}, second(0));
+  EXPECT_EQ(rate.mtbf_seconds(second(0)), 3600);
+  EXPECT_EQ(rate.mtbf_seconds(second(7200)), 10'800);
+  // Llama 3 405B had 419 failures in 54 days, or one every 11,135 s.
+  for (int failure = 0; failure < 419; ++failure)
+    rate.add_failure();
+  EXPECT_NEAR(rate.mtbf_seconds(second(54 * 86'400)), 11'135, 50);
 }
 
 TEST(CheckpointTimer, free_checkpoints_come_every_30_seconds) {

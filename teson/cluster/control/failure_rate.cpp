@@ -9,7 +9,7 @@ namespace {
 constexpr double node_mtbf_seconds = 2000 * 3600;  // 0.05 % fail in an hour
 constexpr double mtbf_seconds_max = 24 * 3600;
 // This much time without a failure is presumed, so that an early one does not weigh too much.
-constexpr double presumed_calm_seconds = 600;
+constexpr double presumed_calm_seconds = 120;
 constexpr double interval_seconds_min = 30;
 constexpr double interval_per_write = 4;
 
@@ -30,9 +30,12 @@ FailureRate::FailureRate(int nodes, const std::vector<job::EventRecord>& events,
 }
 
 double FailureRate::mtbf_seconds(Instant at) const {
-  const double usual = std::min(mtbf_seconds_max, node_mtbf_seconds / nodes_);
-  if (failures_ == 0) return usual;
-  return std::min(usual, (presumed_calm_seconds + to_seconds(at - began_)) / failures_);
+  const double usual = node_mtbf_seconds / nodes_;
+  const double seconds = to_seconds(at - began_);
+  // The usual rate weighs as much as one failure, so a long and calm record outweighs it.
+  const double longest = std::min(mtbf_seconds_max, (usual + seconds) / (failures_ + 1));
+  if (failures_ == 0) return longest;
+  return std::min(longest, (presumed_calm_seconds + seconds) / failures_);
 }
 
 double FailureRate::best_interval_seconds(double stall_seconds, double write_seconds,

@@ -21,7 +21,7 @@ class FailureRate {
     if (failures_ < 3) rate.failures_ = 0;
     return rate;
   }
-  /// A day at most, and never more than is usual for so many nodes.
+  /// A day at most. Without failures it begins at what is usual for so many nodes, and grows.
   double mtbf_seconds(Instant at) const;
   /// The time between checkpoints at which stalls and repeated steps cost least together (Young,
   /// 1974). It is at least 30 s, and the storage is left idle for most of it.

@@ -19,6 +19,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "teson/base/file.h"
 #include "teson/base/lines.h"
 #include "teson/base/thread.h"
 #include "teson/job/diagnostics.h"
@@ -76,6 +77,7 @@ std::string main_thread_stack() {
   ::pthread_getcpuclockid(::pthread_self(), &clock);  // It cannot fail for the calling thread.
   asker_clock = clock;
   ++margins;
+  const std::string wait = read_file("/proc/self/wchan").value_or("");  // The signal ends the wait.
   const int signal = SIGRTMIN + 8, file = python_stack_file();
   ::backtrace(frames.data(), 1);  // its first call loads a library
   if (const auto old = std::signal(signal, capture_frames); old != capture_frames)
@@ -95,6 +97,7 @@ std::string main_thread_stack() {
     if (const auto line = take_line(rest); line.starts_with("  "))
       text += fmt::format("{}\n", line.substr(2));
   text += job::native_frames_mark;
+  if (wait.size() > 1) text += fmt::format("kernel: {}\n", wait);  // A running thread has "0".
   for (int index = frames_of_signal; index < frame_count; ++index) {
     // A caller's address is that of the instruction after its call.
     const std::string line =

@@ -476,6 +476,7 @@ void Controller::on_checkpoint(job::CheckpointReport report) {
       checkpoint_timer_.ended(report.step, report.written, now(), workers_.copy_time());
   if (report.written) {
     parts_.stops.on_checkpoint_written(report.step);
+    parts_.stalls.on_checkpoint_written();
     if (workers_.hosts() && recovery_policy(run_.config).owns_checkpoints)
       workers_.hosts()->copies().keep_twice(report.text);
     if (evaluation_) evaluation_->add(report.step, report.text, is_validated);

@@ -1,6 +1,9 @@
 #include "teson/cluster/control/stalls.h"
 
+#include <algorithm>
 #include <csignal>
+
+#include "teson/cluster/control/deadlock.h"
 
 namespace teson::cluster {
 
@@ -21,7 +24,31 @@ bool Stalls::on_quorum_event(const quorum::Event& event) {
   if (stops_.is_stopping() && can_be_replaced && waited > budget.grace() / 2 &&
       to_seconds(waited) > budget.longest_step_seconds())
     groups_.tell(*group, ReplicaLifecycle::Dismissed{"it holds up the stop", /*is_planned=*/true});
+  if (!stops_.is_stopping() && run_.config.cluster.fault_tolerance && !groups_.any_trains(group))
+    end_if_deadlocked(*group, event);
   return true;
+}
+
+// The lighthouse reports a stall every second, for as long as no worker of the replica is active.
+void Stalls::end_if_deadlocked(Group& group, const quorum::Event& event) {
+  if (stall_.since_ns != event.evidence_at_ns) {
+    deadlock_limit_ = std::max(deadlock_limit_, 3 * stall_.waited);
+    stall_ = {.since_ns = event.evidence_at_ns};
+  }
+  stall_.waited = Duration(event.at_ns - event.evidence_at_ns);
+  const Duration at_stake = has_checkpoint_ ? Duration() : now() - run_.began - stall_.waited;
+  if (stall_.waited < std::max(deadlock_limit_, at_stake) || deadlock_step_ == run_.step) return;
+  if (stall_.is_deadlock) {
+    stall_ = {};
+    deadlock_step_ = run_.step;
+    groups_.tell(group, ReplicaLifecycle::Expelled{quorum::Cause::hang, event.text});
+  } else if (!std::exchange(stall_.is_surveyed, true)) {
+    groups_.stacks().take([this, replica = group.replica](const std::string&) {
+      const auto stacks = groups_.stacks().answers_of(replica, groups_.shards());
+      stall_.is_deadlock =
+          stall_.is_surveyed && std::ssize(stacks) == groups_.shards() && is_deadlock(stacks);
+    });
+  }
 }
 
 }  // namespace teson::cluster

@@ -1,5 +1,6 @@
 #include "teson/cluster/control/stalls.h"
 
+#include "teson/cluster/control/deadlock.h"
 #include "teson/cluster/control/parts_fixture.h"
 
 namespace teson::cluster {
@@ -25,6 +26,22 @@ TEST(StallsTest, a_stalled_replica_is_asked_for_its_stack_and_is_ended_only_for_
   EXPECT_EQ(signal_after(6, 1), SIGKILL);
   parts.stalls.on_saving();
   EXPECT_EQ(signal_after(6, 1), 0);
+}
+
+TEST(StallsTest, only_waits_for_locks_and_timers_with_a_worker_in_a_pass_are_a_deadlock) {
+  const std::string forward = "File \"/lib/torch/nn/modules/module.py\", line 9 in _call_impl\n";
+  const std::string queue = "File \"/lib/python3.11/queue.py\", line 171 in get\n";
+  const std::string script = "File \"train.py\", line 40 in <module>\n";
+  const std::string lock = "native:\nkernel: __futex_wait\n";
+  const std::string old_lock = "native:\nkernel: futex_wait_queue\n";
+  const std::string timer = "native:\nkernel: hrtimer_nanosleep\n";
+  const std::string socket = "native:\nkernel: wait_woken\n";
+  EXPECT_TRUE(is_deadlock({{0, forward + lock}}));
+  EXPECT_TRUE(is_deadlock({{0, forward + timer}, {1, script + old_lock}}));
+  EXPECT_FALSE(is_deadlock({{0, script + lock}}));
+  EXPECT_FALSE(is_deadlock({{0, forward + "native:\n"}})) << "the kernel does not tell";
+  for (const std::string& slow : {forward + socket, queue + forward + lock, script + timer})
+    EXPECT_FALSE(is_deadlock({{0, forward + lock}, {1, slow}})) << slow;
 }
 
 }  // namespace

@@ -51,10 +51,14 @@ std::string StackSurvey::record(const std::map<int, std::string>& stacks) const 
 }
 
 std::string StackSurvey::stacks_of(int replica, int shards) const {
+  return group_stacks(answers_of(replica, shards));
+}
+
+std::map<int, std::string> StackSurvey::answers_of(int replica, int shards) const {
   std::map<int, std::string> some;
   for (const auto& [worker, stacks] : answers_)
     if (worker / shards == replica && !stacks.empty()) some[worker] = stacks.front();
-  return group_stacks(some);
+  return some;
 }
 
 }  // namespace teson::cluster

@@ -30,6 +30,8 @@ class StackSurvey {
   std::string record(const std::map<int, std::string>& stacks) const;
   /// What a replica's workers have answered in the latest survey, grouped.
   std::string stacks_of(int replica, int shards) const;
+  /// The same by worker. A worker that has not answered is left out.
+  std::map<int, std::string> answers_of(int replica, int shards) const;
 
  private:
   StorageThread& storage_;

@@ -1,0 +1,13 @@
+#pragma once
+
+#include <map>
+#include <string>
+
+namespace teson::cluster {
+
+/// Tells from the stacks of a replica's idle workers (see job::Diagnostics) whether the workers are
+/// deadlocked, or may be waiting for data. As under `teson torchrun`, every worker must wait for a
+/// lock, a collective or a timer, and some worker must be in a forward or backward pass.
+bool is_deadlock(const std::map<int, std::string>& stacks);
+
+}  // namespace teson::cluster

@@ -95,6 +95,23 @@ def test_renaming_variables_changes_no_outcome(case, naming):
     assert ledger.read_text() == expected and "is back" in text, text
 
 
+def test_every_comparison_that_singles_out_rank_0_is_a_guard(case):
+    others = ["rank", "rank > 0", "rank >= 1", "1 <= rank", "rank != 0", "not rank < 1"]
+    lines = ["import os, torch, teson", "from helpers import note"]
+    lines += ["rank, size = int(os.environ.get('RANK', 0)), int(os.environ.get('WORLD_SIZE', 1))"]
+    lines += ["if rank >= size:\n    raise ValueError"]
+    for number, test in enumerate(others):
+        lines += [f"def write_{number}():\n    if {test}:\n        return\n    note({test!r})"]
+    lines += ["job, weight = teson.join(), torch.ones((), requires_grad=True)"]
+    lines += ["job.keep(weight=weight)", "for _ in job.steps(range(2)):"]
+    lines += ["    job.accumulate(lambda x: (weight * x).backward(), [1, 2])"]
+    lines += [f"write_{number}()" for number in range(len(others))]
+    (case.folder / "helpers.py").write_text(HELPERS)
+    (case.folder / "a.py").write_text("\n".join(lines))
+    launch(case, "run", ["a.py"], replicas=2, sets=WAITING)
+    assert (case.folder / "ledger").read_text().splitlines() == others
+
+
 @pytest.mark.parametrize("change", ["weights", "rate"])
 def test_a_change_that_the_others_miss_in_a_loop_is_named_and_then_repeated(case, change):
     helper, name = {

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 # This pattern matches code such as `get_rank() == 0` and `in (-1, 0)`.
 _WITH_ZERO = re.compile(r"(?i)rank\S*[])] ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
 _VARIABLE_WITH_ZERO = re.compile(r"([\w.]+) ?[=!]= ?0\b")
+_AT_LEAST_ONE = re.compile(r">= ?1\b|\b1 ?<=")
 _TRUE_EVERYWHERE = (
     "is true on every worker, since {}. If a part of its block must run only once, put that part "
     "under a separate guard or into job.once()"
@@ -110,6 +111,12 @@ class Rank(_Lazy):
         _comparison(f"__{name}__") for name in ("eq", "ne", "lt", "le", "gt")
     )
     __hash__ = int.__hash__
+
+    def __ge__(self, other: int) -> Any:
+        # `rank >= world_size` checks a range and is no guard, although the world size is 1.
+        if _AT_LEAST_ONE.search(source_line(caller())):
+            return _comparison("__ge__")(self, other)
+        return self.real >= other
 
     def __bool__(self) -> bool:
         return bool(self.real or self != 0)

@@ -62,6 +62,14 @@ def test_ranks_get_what_the_launcher_gives_them(case, deepspeed, launcher, optio
         assert ("LOCAL_RANK" in found) == ("LOCAL_RANK" in expected)
 
 
+@pytest.mark.parametrize("processes", [["--num_processes=1"], ["--multi_gpu", "--num_processes=2"]])
+def test_options_that_accelerate_has_too_are_passed_on(case, processes):
+    words = [*processes, f"--main_process_port={free_port()}", "--max_restarts=0", "--env=WORD=set"]
+    words += ["--no_python", "sh", "-c", "printenv WORD; false"]
+    run = start(case, *words, launcher="accelerate launch", HF_HOME="hf")
+    expect(run, 1, "\nset\n", "--max-restarts 0 is used up")
+
+
 @pytest.mark.forks("torch")
 def test_accelerate_resumes_on_two_nodes(case):
     words = ["--multi_gpu", "--num_processes=2", "--num_machines=2", "--resume=flag"]

@@ -73,7 +73,14 @@ class Translation:
 
         if words[:1] != ["launch"]:
             _refuse("expected `teson accelerate launch …`; run its other commands without teson")
-        arguments = self._parse(launch.launch_command_parser(), words[1:])
+        parser = launch.launch_command_parser()
+        parser.set_defaults(max_restarts=None)  # Our default applies unless the user gives one.
+        arguments = self._parse(parser, words[1:])
+        # Accelerate has options with these names of ours, but does not always pass them on.
+        self._given += [f"--env={each}" for each in arguments.env or []]
+        if arguments.max_restarts is not None:
+            self._given.append(f"--max-restarts={arguments.max_restarts}")
+            arguments.max_restarts = None
         plain_deepspeed = launch.prepare_deepspeed_cmd_env
 
         def one_process(settled: argparse.Namespace) -> NoReturn:
@@ -145,10 +152,9 @@ class Translation:
         options = []
         for name, value in vars(arguments).items():
             option = "--" + name.replace("_", "-")
-            is_default = name == "max_restarts" and not value  # Our default replaces 0.
             if option in self._options and value:
                 options.append(option)
-            elif f"{option}=" in self._options and value not in (None, "") and not is_default:
+            elif f"{option}=" in self._options and value not in (None, ""):
                 options.append(f"{option}={value}")
         self._run(options, [arguments.training_script, *arguments.training_script_args], os.environ)
 

@@ -198,11 +198,8 @@ class Deputy {
 
 // What ends this agent. Of those that a run has started it is the run alone.
 sigset_t block_ending_signals(bool is_started_by_run) {
-  sigset_t ending;
-  sigemptyset(&ending);
-  for (const int number : {SIGINT, SIGTERM, SIGHUP}) {
-    if (!is_started_by_run) sigaddset(&ending, number);
-  }
+  sigset_t ending = job::heeded_signals();
+  if (is_started_by_run) sigemptyset(&ending);
   pthread_sigmask(SIG_BLOCK, &ending, nullptr);
   return ending;
 }
@@ -269,7 +266,8 @@ int run_host(const HostArguments& arguments) {
     }
     lost_pods.look(has_owner);
     const int signal = sigtimedwait(&ending, nullptr, &interval);
-    if (signal < 0) continue;
+    // SLURM's --signal goes to every node's launcher, and the controller's passes it on.
+    if (signal < 0 || signal == SIGUSR1 || signal == SIGUSR2) continue;
     if (signal != SIGTERM || leaves || !server || !server->is_busy()) break;
     leaves = true;
     say("told to end: the run moves its work elsewhere, if it can. To end at once, tell it again");

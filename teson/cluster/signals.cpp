@@ -8,24 +8,9 @@
 #include "teson/job/run_signals.h"
 
 namespace teson::cluster {
-namespace {
-
-sigset_t own_signals() {
-  sigset_t signals;
-  sigemptyset(&signals);
-  for (const int signal : job::run_signals)
-    sigaddset(&signals, signal);
-  // Where it is ignored (nohup), it stays so.
-  struct sigaction hangup{};
-  if (sigaction(SIGHUP, nullptr, &hangup) == 0 && hangup.sa_handler == SIG_IGN)
-    sigdelset(&signals, SIGHUP);
-  return signals;
-}
-
-}  // namespace
 
 Signals::Signals(std::function<void(int)> taken, bool takes_quit) {
-  sigset_t signals = own_signals();
+  sigset_t signals = job::heeded_signals();
   if (takes_quit) sigaddset(&signals, SIGQUIT);
   pthread_sigmask(SIG_BLOCK, &signals, nullptr);
   thread_ = std::thread([this, signals, taken = std::move(taken)] {

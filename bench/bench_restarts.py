@@ -1,11 +1,15 @@
 #!/usr/bin/env python3
-"""Measures two costs of failures in CPU seconds: a snapshot's stall, and a spare's first step.
+"""Measures costs of failures: a snapshot's stall, a spare's first step, and the launcher's waits.
 
 For `snapshot`, this process is one of many ranks, and the others are torch's fake process group.
 It holds 216 tiny shards, as many as with Llama 3 405B in 16 pipeline stages with AdamW.
 
 For `spare`, `teson torchrun` runs a compiled model on one rank. Each attempt has an empty temporary
-folder, and so no compile cache. The first is killed, and the second stands for a spare.
+folder, and so no compile cache. The first is killed, and the second stands for a spare. The
+cost that Tesón prints for that restart is compared with the script's own clock.
+
+For `teardown`, one rank raises and then hangs at exit, while the other sleeps in a handler of
+SIGTERM. torchrun is given a kill instead, since it would wait for that rank for ever.
 """
 
 # mypy: allow-untyped-calls
@@ -31,6 +35,8 @@ from launching import ENVIRONMENT, PYTHON
 
 STAGES = 16
 SHARDS = 216
+OURS = [TESON, "torchrun", "--run-dir=run", "--set=cluster.heartbeat_ms=1000"]
+TORCHRUN = [PYTHON, "-m", "torch.distributed.run"]
 
 
 def snapshot(folder: Path) -> Iterator[dict[str, Any]]:
@@ -63,28 +69,44 @@ def snapshot(folder: Path) -> Iterator[dict[str, Any]]:
         dist.destroy_process_group()
 
 
-def spare(folder: Path) -> Iterator[dict[str, Any]]:
-    def run(*launcher: Any, **variables: str) -> str:
-        script = HERE / "peers/pytorch/compiled_loop.py"
-        env = os.environ | ENVIRONMENT | {"TESON_PYTHON": str(PYTHON)} | variables
-        words = [*launcher, "--standalone", "--local-addr=127.0.0.1", script]
-        done = subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True)
-        if done.returncode:
-            sys.exit(done.stdout + done.stderr)
-        return done.stdout
+def run(folder: Path, launcher: list[Any], *command: Any, **variables: str) -> str:
+    env = os.environ | ENVIRONMENT | {"TESON_PYTHON": str(PYTHON)} | variables
+    words = [*launcher, "--standalone", "--local-addr=127.0.0.1", *command]
+    done = subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True)
+    if done.returncode:
+        sys.exit(done.stdout + done.stderr)
+    return done.stdout + done.stderr
 
-    ours = run(TESON, "torchrun", "--run-dir=run", "--set=cluster.heartbeat_ms=1000", KILL="1")
+
+def spare(folder: Path) -> Iterator[dict[str, Any]]:
+    script = HERE / "peers/pytorch/compiled_loop.py"
+    ours = run(folder, OURS, script, KILL="1")
     (folder / "saved.pt").unlink()
-    plain = run(PYTHON, "-m", "torch.distributed.run")  # with the first attempt's cache
-    if re.findall("weights .*", ours) != re.findall("weights .*", plain):
+    plain = run(folder, TORCHRUN, script)  # with the first attempt's cache
+    if re.findall("(?m)^weights .*", ours) != re.findall("(?m)^weights .*", plain):
         sys.exit(f"the weights differ from torchrun's:\n{ours}{plain}")
-    cold, moved, warm = map(float, re.findall("first step (.*)", ours + plain))
+    cold, moved, warm = map(float, re.findall("(?m)^first step (.*)", ours + plain))
     for name, value in (("spare", moved), ("same_host_under_torchrun", warm)):
         line = {"name": f"restarts.first_step.{name}", "value": value, "unit": "CPU s"}
         yield line | {"peer": "no cache", "peer_value": cold, "ratio": value / cold}
+    (printed,) = map(float, re.findall(r"the restart cost .* and (\S+) s", ours))
+    before, after = map(float, re.findall("(?:0 ends step 6|1 ends step 5) at (.*)", ours))
+    line = {"name": "restarts.printed_cost", "value": printed, "unit": "s", "peer": "the script"}
+    yield line | {"peer_value": after - before, "ratio": printed / (after - before)}
 
 
-PARTS = {"snapshot": snapshot, "spare": spare}
+def teardown(folder: Path) -> Iterator[dict[str, Any]]:
+    script = HERE.parent / "tests/torchrun/scripts/teardown.py"
+    seconds = []
+    for launcher, fault in ((OURS, "raise"), (TORCHRUN, "kill")):
+        (own := folder / fault).mkdir()
+        run(own, launcher, "--nproc-per-node=2", "--max-restarts=1", script, fault, "hangs")
+        seconds.append((own / "restarted").stat().st_mtime - (own / "failed").stat().st_mtime)
+    line = {"name": "restarts.teardown", "value": seconds[0], "unit": "s", "peer": "torchrun"}
+    yield line | {"peer_value": seconds[1], "ratio": seconds[0] / seconds[1]}
+
+
+PARTS = {"snapshot": snapshot, "spare": spare, "teardown": teardown}
 
 
 def measure(case: Any, asked: argparse.Namespace, _: object) -> Iterator[dict[str, Any]]:

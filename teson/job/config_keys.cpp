@@ -507,8 +507,9 @@ std::vector<ConfigKey> cluster_keys() {
       KEY(cluster.fault_tolerance, free, any,
           "false disables quorum, voting and fencing: any failure ends the run."),
       KEY(cluster.grace_seconds, free, above(0, 3600),
-          "Grace period after SIGTERM to finish the step and checkpoint. The default grows with "
-          "their measured time; any other value is a fixed limit."),
+          "Grace period after SIGTERM to finish the step and checkpoint. With the default of 10, "
+          "Tesón waits longer if it has measured that they need more time. Any other value is a "
+          "fixed limit."),
       KEY(cluster.audit_cost, plan, real(0, 1),
           "Fraction of step time spent on audits, which recompute sampled lanes on all replicas to "
           "detect silent data corruption; 0 disables them."),

@@ -117,6 +117,8 @@ std::string to_json(const EventRecord& record) {
   put(json, "newest_step", record.newest_step);
   if (record.is_snapshot) json["snapshot"] = true;
   if (record.is_planned) json["planned"] = true;
+  for (const auto& [name, time] : record.phases)
+    json["phases_ms"][name] = to_ms(time);
   return dump_json(json);
 }
 

@@ -7,6 +7,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "teson/base/clock.h"
@@ -92,6 +93,9 @@ enum class EventKind : std::uint8_t {
   hardware,
 };
 
+/// Where the time of a restart went, in the order of its phases.
+using RestartPhases = std::vector<std::pair<std::string, Duration>>;
+
 /// One line of events.jsonl. Fields that are not set are left out of the line.
 struct EventRecord {
   EventKind kind = EventKind::warning;
@@ -114,6 +118,7 @@ struct EventRecord {
   std::optional<std::int64_t> newest_step;
   bool is_snapshot = false;  ///< of a checkpoint
   bool is_planned = false;   ///< of a resume that no failure has caused
+  RestartPhases phases{};    ///< of a resume; "phases_ms" in the file, which is not read back
 };
 
 /// Who computed a lane of a committed step, from which samples.

@@ -102,6 +102,25 @@ def test_a_deadlock_in_the_script_costs_no_host(case):
     assert hosts_by_rank(run, 0) == hosts_by_rank(run, 2) and not blamed(run), run.text()
 
 
+def test_the_hosts_are_not_tested_if_one_is_known_to_be_unhealthy(case):
+    (case.folder / "hold").touch()
+    meeting = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+
+    def node(rank):
+        words = [*meeting, f"--node-rank={rank}", "--hang-timeout=30", ASYNCHRONOUS, 1800]
+        return start(case, *words, SLURMD_NODENAME=f"n{rank}")
+
+    run, evicted = node(0), node(1)
+    run.wait_step(1, 600)
+    node(2)
+    run.wait_step(14, 600)
+    evicted.process.terminate()
+    wait_until(lambda: "ended after step" in run.text(), 600, run.text)
+    (case.folder / "hold").unlink()
+    expect(run, 0, "host 'n1' is unhealthy", "hang of all ranks", "resumed from step 10")
+    assert "the hosts are tested" not in run.text()
+
+
 def script_whose_checker_meets(case, lines):
     """It deadlocks once. In its Python, the checker runs the `lines` before each all-reduce."""
     (case.folder / "checker.py").write_text(
@@ -180,6 +199,20 @@ def test_ranks_follow_node_rank_and_a_spare_takes_the_vacant_one(case):
     run.process.terminate()
     for each in case.runs:
         each.wait()
+
+
+def test_a_launcher_under_nohup_outlives_sighup_and_the_schedulers_warning(case):
+    meeting = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+    script = ["--no-python", "sh", "-c", "touch began-$RANK; until [ -e end ]; do sleep 0.1; done"]
+    first, second = (
+        start(case, *meeting, f"--node-rank={rank}", *script, prefix=["nohup"]) for rank in (0, 1)
+    )
+    wait_until((case.folder / "began-1").exists, 60, first.text)
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        second.process.send_signal(number)
+    (case.folder / "end").touch()
+    expect(second, 0)
+    assert expect(first, 0).summary()["failures_total"] == 0
 
 
 @pytest.mark.parametrize("is_only_slow", [False, True])

@@ -32,6 +32,13 @@ def test_a_stage_neither_loads_nor_overwrites_the_checkpoint_of_a_later_one(case
     assert MATCHES not in run.text()
 
 
+@pytest.mark.parametrize("words", [[], ["stream"]])
+def test_a_warning_tells_if_a_resume_reads_a_stream_again(case, words):
+    run = expect(start(case, STAGES, *words, KILL=1), 0, MATCHES)
+    assert ("reads its streamed dataset from the start" in run.text()) == bool(words), run.text()
+    assert_pythons_result(case, *words)
+
+
 def test_a_finished_training_takes_no_further_step(case):
     expect(start(case, STAGES, "late", KILL=1), 0, "without a further step")
     assert_pythons_result(case)

@@ -38,6 +38,7 @@ for step in range(done + 1, 9):
     optimizer.zero_grad()
     if step == done + 1:
         print("first step", sum(os.times()[:4]) - began)
+    print(f"attempt {attempt} ends step {step} at {time.time()}", flush=True)
     if step == 4:
         torch.save((step, model.state_dict(), optimizer.state_dict()), "saved.pt")
     if step == 6 and attempt == "0" and "KILL" in os.environ:

@@ -15,7 +15,7 @@ from teson.torchrun.saves import Saves
 from teson.torchrun.snapshots import trainer as trainer_snapshots
 
 if TYPE_CHECKING:
-    from transformers import Trainer, TrainerControl, TrainerState
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
 # Without these overrides, a Trainer that resumes from its last step would take one step more.
 _EMPTY_EPOCH = {"_run_epoch": lambda *_, **__: None, "get_batch_samples": lambda *_: ([], None)}
@@ -52,6 +52,7 @@ def _advance_schedule(scheduler: Any, steps: int) -> None:
 
 
 def adapt(saves: Saves, _: object) -> None:
+    from torch.utils.data import IterableDataset
     from transformers.trainer_callback import TrainerCallback
 
     link = saves.link
@@ -65,7 +66,7 @@ def adapt(saves: Saves, _: object) -> None:
             self._undo = undo
 
         def on_train_begin(
-            self, args: object, state: TrainerState, control: TrainerControl, **_: Any
+            self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
         ) -> None:
             if not self._choice.path:
                 return
@@ -74,6 +75,12 @@ def adapt(saves: Saves, _: object) -> None:
                 self._undo.enter_context(patches.TRAINER.overriding(self._trainer, **_EMPTY_EPOCH))
             elif getattr(args, "save_only_model", False):
                 link.guarded(_advance_schedule, self._trainer.lr_scheduler, state.global_step)
+            is_stream = isinstance(self._trainer.train_dataset, IterableDataset)
+            if is_stream and not (control.should_training_stop or args.ignore_data_skip):
+                link.warn(
+                    "to find its place, the Trainer reads its streamed dataset from the start, so "
+                    "restarts take longer as the run goes on. A dataset with an index avoids that"
+                )
 
         def on_step_end(
             self, args: object, state: object, control: TrainerControl, **_: Any

@@ -134,6 +134,7 @@ class Link:
                 world_size=self.world_size,
                 claim=claim,
                 is_tentative=claim == Claim.IMPORTS_TORCH,
+                trains=claim == Claim.TRAINS,
                 has_own_timeout=collectives.has_own_timeout(),
             )
         )

@@ -177,6 +177,10 @@ class Exited(NodeReport):
     survives: bool
 
 
+class Idle(NodeReport):
+    pass
+
+
 class Ended(NodeReport):
     pass
 
@@ -211,6 +215,7 @@ class Joined(RankReport):
     world_size: int
     claim: int  # link.Claim
     is_tentative: bool  # The process has only imported torch.
+    trains: bool  # The process has come to its first update.
     has_own_timeout: bool  # The script has set a timeout for its collectives.
 
 
@@ -386,6 +391,7 @@ class Order(Message):
 class Prepare(Order):
     options: dict[str, str]  # the options that options.cpp defines
     nodes: int
+    ranks_before: int  # what this host launched in the last attempt, or 0
     session: int
     instance: int  # names the attempt
     kept: str  # the folder of kept files
@@ -429,6 +435,7 @@ class Signal(Order):
 @dataclass
 class Terminate(Order):
     signal: int
+    tests_follow: bool = False  # The controller expects to test the hosts after the ranks' end.
 
 
 @dataclass

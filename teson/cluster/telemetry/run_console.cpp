@@ -123,6 +123,10 @@ void RunConsole::show(const job::EventRecord& event) {
   if (const std::size_t place = text.find(long_cause_); !long_cause_.empty() && place != text.npos)
     text.replace(place, long_cause_.size(), "the error above");
   if (!text.empty()) message(text);
+  std::string phases;
+  for (const auto& [name, time] : event.phases)
+    phases += fmt::format("{} {} {:.1f} s", phases.empty() ? " " : ",", name, to_seconds(time));
+  if (!phases.empty()) message(phases);
   if (event.kind == job::EventKind::checkpoint && wanted_after_ && event.step > wanted_after_) {
     wanted_after_.reset();
     message(fmt::format("checkpoint of step {}: {}", event.step.value_or(0), event.cause));

@@ -120,11 +120,13 @@ void RunJournal::model_built(std::int64_t parameters, std::string_view device) {
                                job::is_script(config_) ? "trainable parameters" : "parameters"));
 }
 
-void RunJournal::resumed(std::int64_t step, const std::string& checkpoint) {
+void RunJournal::resumed(std::int64_t step, const std::string& checkpoint,
+                         const job::RestartPhases& phases) {
   write({.kind = EventKind::resumed,
          .step = step,
          .cause = checkpoint,
-         .is_planned = is_restart_planned_});
+         .is_planned = is_restart_planned_,
+         .phases = phases});
 }
 
 void RunJournal::spawned(int replica, Instant at) {

@@ -57,7 +57,8 @@ class RunJournal {
   /// The workers have built a model of so many parameters; people hear it once.
   void model_built(std::int64_t parameters, std::string_view device = {});
   /// The history goes on from this checkpoint.
-  void resumed(std::int64_t step, const std::string& checkpoint);
+  void resumed(std::int64_t step, const std::string& checkpoint,
+               const job::RestartPhases& phases = {});
   /// Whether the controller itself has ended the replica that restarts now.
   void set_restart_planned(bool is_planned) { is_restart_planned_ = is_planned; }
   bool is_restart_planned() const { return is_restart_planned_; }

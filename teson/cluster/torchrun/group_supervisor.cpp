@@ -21,6 +21,9 @@ constexpr Duration unseen_progress_min = std::chrono::minutes(5);
 constexpr Duration slow_step_max = std::chrono::minutes(30);
 // Another rank's step may depend on the write that waits for it.
 constexpr Duration write_wait_max = std::chrono::seconds(20);
+// A rank that raises needs about this long to exit, which is when torchrun ends the other ranks.
+// Meanwhile they may finish a `finally` block, or report the error that was the real cause.
+constexpr Duration exit_wait = std::chrono::seconds(2);
 
 }  // namespace
 
@@ -102,12 +105,19 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::stacks:
       return;
     case NodeReport::failed:
+      if (attempt_.failures.empty()) attempt_.failed_at = now();
       return attempt_.failures.push_back(
           {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node});
     case NodeReport::exited:
       if (message.flag("survives")) attempt_.nodes_with_survivors.insert(node);
       attempt_.has_clean_exits &= message.flag("clean");
       if (!message.flag("clean")) terminate();
+      return;
+    case NodeReport::idle:
+      attempt_.idle_nodes.insert(node);
+      // As at the end of --shutdown-timeout, the attempt stays in the phase `terminating`.
+      if (std::ssize(attempt_.idle_nodes) == parts_.groups.shards())
+        nodes_.tell_all(Order::terminate, {{"signal", SIGKILL}});
       return;
     case NodeReport::ended:  // a node that is lost never says this, and so gets the blame
       if (++attempt_.nodes_ended == parts_.groups.shards()) on_ranks_end();
@@ -127,6 +137,8 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
     attempt_.is_in_stage = kind == RankReport::stage_began;
   if (kind == RankReport::stage_ended) attempt_.was_signalled = false;
   if (kind == RankReport::joined) attempt_.has_own_timeout |= message.flag("has_own_timeout");
+  if (kind == RankReport::stage_began || (kind == RankReport::joined && !message.flag("trains")))
+    job_.progress.restart_timer(replica_).on_started_up(now());
   if (kind == RankReport::write) {
     attempt_.waiting_writes.emplace_back(now(), Write::read(message));
   } else if (kind == RankReport::returned) {
@@ -161,8 +173,10 @@ void GroupSupervisor::on_step(bool is_first, double seconds) {
   settle(/*is_last=*/false);
   // It takes three nodes to compare their links, and a spare to make that worth its disturbance.
   const auto factor = slowdown_.on_step(seconds);
-  if (factor && size_ > 2 && !diagnosis_ && parts_.supply.has_spare(group(), nodes_.host(0)))
-    diagnose(fmt::format("steps take {:.1f} times as long as before", *factor));
+  if (factor && size_ > 2 && can_test_hosts() && parts_.supply.has_spare(group(), nodes_.host(0)))
+    diagnosis_.emplace(parts_, nodes_,
+                       fmt::format("steps take {:.1f} times as long as before", *factor),
+                       /*is_live=*/true);
 }
 
 void GroupSupervisor::answer_writes() {
@@ -199,6 +213,7 @@ void GroupSupervisor::prepare(int node) {
   nodes_.tell(node, Order::prepare,
               {{"options", values},
                {"nodes", parts_.groups.shards()},
+               {"ranks_before", nodes_.processes_before(node)},
                {"session", session_},
                {"kept", kept_},
                {"instance", attempt_.instance},
@@ -301,7 +316,17 @@ void GroupSupervisor::request_timed_save() {
   if (may_ask && is_due && !job.has_diverged) request_save();
 }
 
+RestartTimer::Phase GroupSupervisor::restart_phase() const {
+  using enum RestartTimer::Phase;
+  if (!runs())
+    return group().life.phase() == ReplicaLifecycle::Phase::stopping ? teardown : start_up;
+  if (!attempt_.life.has_ranks() && diagnosis_) return host_tests;
+  if (!attempt_.life.is_running() || !attempt_.failures.empty()) return teardown;
+  return progress().step() > 0 ? detection : start_up;
+}
+
 void GroupSupervisor::tick(bool polls) {
+  job_.progress.restart_timer(replica_).enter(restart_phase(), now());
   if (!runs() || attempt_.life.was_cut_short()) progress().end();
   if (!runs()) return;
   if (diagnosis_ && diagnosis_->tick()) {
@@ -314,8 +339,22 @@ void GroupSupervisor::tick(bool polls) {
   job_.coverage.look(progress(), now() - attempt_.began, attempt_.has_hooks);
   if (attempt_.life.is_running()) leave_if_asked();
   advance_check();
-  if (attempt_.life.is_running() && attempt_.failures.empty() && polls && attempt_.stalls.tick())
-    poll();
+  if (!polls) return;
+  if (!attempt_.failures.empty()) return hasten_teardown();
+  if (attempt_.life.is_running() && attempt_.stalls.tick()) poll();
+}
+
+// Lightning's handler of SIGTERM, for one, waits for the end of a step that can no longer end.
+// One rank may save while the others wait for it, so all nodes must be idle at once.
+void GroupSupervisor::hasten_teardown() {
+  const bool has_own_limit =
+      option(run_.config, "shutdown-timeout") != option({}, "shutdown-timeout");
+  if (attempt_.life.is_running()) {
+    if (now() > attempt_.failed_at + exit_wait) terminate();
+  } else if (!has_own_limit && !parts_.stops.is_stopping()) {
+    attempt_.idle_nodes.clear();
+    nodes_.tell_all(Order::poll, {});
+  }
 }
 
 // A move can wait for the script's next checkpoint, but a stop cannot.
@@ -415,9 +454,21 @@ Duration GroupSupervisor::cost_of_restart() const {
   return now() - attempt_.began - attempt_.stalls.stalled();
 }
 
-void GroupSupervisor::diagnose(const std::string& occasion) {
-  if (run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore && !attempt_.node_of.empty())
-    diagnosis_.emplace(parts_, nodes_, occasion, /*is_live=*/attempt_.life.has_ranks());
+bool GroupSupervisor::can_test_hosts() const {
+  return run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore &&
+         !attempt_.node_of.empty() && !diagnosis_;
+}
+
+bool GroupSupervisor::needs_host_tests() const {
+  const bool is_expected = attempt_.sequel.is_set() || parts_.stops.is_stopping();
+  if (is_expected || attempt_.failures.empty() || !has_hidden_cause()) return false;
+  // If a health check has named a host that the job can leave, the next attempt is the test. A
+  // dead port may be the switch's fault, which only a comparison of all hosts tells.
+  const std::string named = parts_.cordon.unhealthy_host_of(replica_);
+  const bool is_explained = !named.empty() && run_.acts_on_health() &&
+                            parts_.cordon.dead_ports().empty() &&
+                            parts_.supply.has_spare(group(), named);
+  return can_test_hosts() && !is_explained;
 }
 
 void GroupSupervisor::end_with(Sequel sequel) {
@@ -429,7 +480,7 @@ void GroupSupervisor::end_with(Sequel sequel) {
 void GroupSupervisor::terminate(int signal) {
   progress().end();
   if (attempt_.life.advance(signal == SIGKILL ? Event::kill : Event::terminate))
-    nodes_.tell_all(Order::terminate, {{"signal", signal}});
+    nodes_.tell_all(Order::terminate, {{"signal", signal}, {"tests_follow", needs_host_tests()}});
 }
 
 RankFailure GroupSupervisor::first_failure() const {
@@ -460,10 +511,9 @@ void GroupSupervisor::on_ranks_end() {
   if (!attempt_.life.advance(Event::ranks_ended)) return;
   report_survivors();
   diagnosis_.reset();
-  const bool is_expected = attempt_.sequel.is_set() || parts_.stops.is_stopping();
-  if (!is_expected && !attempt_.failures.empty() && has_hidden_cause())
-    diagnose(fmt::format("the job has failed ({})", first_failure().cause));
-  if (!diagnosis_) decide();
+  if (!needs_host_tests()) return decide();
+  diagnosis_.emplace(parts_, nodes_, fmt::format("the job has failed ({})", first_failure().cause),
+                     /*is_live=*/false);
 }
 
 // What follows, which on_attempt_end does once the nodes have settled the files.

@@ -69,6 +69,8 @@ class GroupSupervisor {
     std::map<int, std::string> stacks{};
 
     std::vector<RankFailure> failures{};
+    Instant failed_at{};                   ///< when the first of the failures was reported
+    std::set<int> idle_nodes{};            ///< that have said so since the last poll
     std::optional<int> first_returned{};   ///< the first rank whose script has ended by itself
     std::set<int> nodes_with_survivors{};  ///< of SIGKILL
     bool may_be_slow = false;              ///< it was ended for a hang, by a limit that we chose
@@ -104,7 +106,11 @@ class GroupSupervisor {
   void advance_check();
   void poll();
   Duration cost_of_restart() const;
-  void diagnose(const std::string& occasion);
+  bool can_test_hosts() const;
+  bool needs_host_tests() const;
+  RestartTimer::Phase restart_phase() const;
+  /// After a failure: ends the other ranks, and kills them as soon as none does any work.
+  void hasten_teardown();
   void on_step(bool is_first, double seconds);
   /// Kills the ranks if the sequel is set, since a handler of SIGTERM might save a wrong state.
   void end_with(Sequel sequel);

@@ -1,12 +1,14 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <set>
 
 #include "teson/cluster/control/run_context.h"
 #include "teson/cluster/torchrun/history.h"
 #include "teson/cluster/torchrun/repetition.h"
+#include "teson/cluster/torchrun/restart_timer.h"
 #include "teson/cluster/torchrun/supervisor.h"
 
 namespace teson::cluster::torchrun {
@@ -22,6 +24,10 @@ struct JobProgress {
   /// The repeated command is other work. Moves the records aside, and forgets the history.
   /// `label` and `began_ns` are those of the attempt, whose files belong to the new run.
   void begin_new_run(const RunContext& run, const std::string& label, std::int64_t began_ns);
+  /// Times what a group does from the job's last step on.
+  RestartTimer& restart_timer(int replica) {
+    return restart_timers.try_emplace(replica, last_step.value_or(now())).first->second;
+  }
 
   RunJournal& journal;
   Reports reports;
@@ -35,6 +41,7 @@ struct JobProgress {
   std::set<int> members{};         ///< those of the present epoch
   std::uint64_t epoch = 0;
   std::uint64_t incarnation = 0;  ///< counts the starts from a checkpoint or from nothing
+  std::map<int, RestartTimer> restart_timers{};  ///< by group; each step clears them
   std::optional<Instant> last_step{};
   bool has_diverged = false;      ///< in that step
   double usual_step_seconds = 0;  ///< the lesser of the last two, since a save may delay one

@@ -29,6 +29,7 @@ enum class NodeReport : std::uint8_t {
   stacks,       ///< for the keeper, which answers `teson stacks`
   failed,       ///< a launched process has failed
   exited,       ///< a launched process is over, or has outlived SIGKILL
+  idle,         ///< answers `poll` after `terminate`, if no process has worked for five seconds
   ended,        ///< all launched processes are over
   tested,       ///< answers `begin_tests` and `test`
   settled,      ///< answers the last `settle`

@@ -59,6 +59,12 @@ std::string Nodes::host(int node) const {
   return job_.workers.host(replica_, node);
 }
 
+int Nodes::processes_before(int node) const {
+  const auto before = ready_before_.find(node);
+  const bool is_same_host = before != ready_before_.end() && before->second.name.host == host(node);
+  return is_same_host ? before->second.processes : 0;
+}
+
 bool Nodes::on_ready(int node, JsonFields& message) {
   ready_[node] = {.name = {host(node), message.optional_whole<int>("node_rank")},
                   .processes = message.whole<std::uint16_t>("ranks"),

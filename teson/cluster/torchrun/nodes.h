@@ -3,6 +3,7 @@
 #include <map>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "teson/base/json.h"
@@ -36,7 +37,9 @@ class Nodes {
 
   int first() const { return order_.front(); }
 
-  void begin_attempt() { ready_.clear(); }
+  void begin_attempt() { ready_before_ = std::exchange(ready_, {}); }
+  /// How many processes the node launched in the last attempt, or 0 if its host is new.
+  int processes_before(int node) const;
   /// Returns whether all are ready, and then ranks them.
   bool on_ready(int node, JsonFields& message);
   /// That the nodes launch in all.
@@ -59,6 +62,7 @@ class Nodes {
   SharedJob& job_;
   const int replica_;
   std::map<int, Ready> ready_;
+  std::map<int, Ready> ready_before_;
   std::map<int, std::vector<std::string>> commands_;  ///< by --node-rank
   std::vector<int> order_;                            ///< the nodes by their node ranks
   std::vector<NodeName> ranked_;                      ///< at the last start

@@ -106,6 +106,8 @@ void Progress::on_step(int rank, std::int64_t count, JsonFields& message) {
                   .torchft_step = message.optional_whole<std::int64_t>("torchft_step")};
   if (base_) return commit(step);
   held_.push_back(step);
+  if (job_.last_step)
+    held_.back().restart = job_.restart_timer(replica_).phases(step.began(), step.ended);
   if (!step.torchft_step) check_.on_step(count, ranks);
 }
 
@@ -145,7 +147,7 @@ void Progress::accept(const Landing& landing) {
   const bool is_new_run = history_.steps.empty();
   // A group that joins others holds them up until its verdict, so they are not ahead of it.
   if (!is_new_run && (!has_peers() || landing.step + 1 < history_.steps.back().step))
-    announce(landing, held_.front().began());
+    announce(landing, held_.front());
   for (const Step& step : std::exchange(held_, {}))
     commit(step);
   for (auto& [count, sample] : std::exchange(held_samples_, {}))
@@ -191,6 +193,7 @@ void Progress::report(const Step& step, Instant began) {
     run_.journal.epoch_started(++job_.epoch, {members.begin(), members.end()}, print.step - 1,
                                began);
   job_.last_step = step.ended;
+  job_.restart_timers.clear();
   job_.usual_step_seconds = std::min(step.seconds, std::exchange(last_step_seconds_, step.seconds));
   job_.has_diverged = print.has_diverged;
   // A fused optimizer is called even if the scaler skips its update.
@@ -217,11 +220,13 @@ void Progress::report(const Step& step, Instant began) {
                           .ledger = {.step = print.step, .epoch = job_.epoch}});
 }
 
-void Progress::announce(const Landing& landing, Instant began) {
+void Progress::announce(const Landing& landing, const Step& first) {
   const auto lost = std::max<std::int64_t>(0, history_.steps.back().step - landing.step);
   std::string cost = fmt::format("{} step{}", lost, lost == 1 ? "" : "s");
-  if (job_.last_step) cost += fmt::format(" and {:.1f} s", to_seconds(began - *job_.last_step));
-  run_.journal.resumed(landing.step, fmt::format("{}; the restart cost {}", landing.text, cost));
+  if (job_.last_step)
+    cost += fmt::format(" and {:.1f} s", to_seconds(first.ended - *job_.last_step));
+  run_.journal.resumed(landing.step, fmt::format("{}; the restart cost {}", landing.text, cost),
+                       first.restart);
   if (landing.is_rounded)
     run_.journal.warning("saving or loading rounds the state, so each restart changes the result");
   if (landing.kind < Landing::Kind::doubtful && repeated_.empty() && !uses_torchft(run_.config))

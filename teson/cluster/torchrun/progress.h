@@ -69,6 +69,7 @@ class Progress {
     double rate = 0, scale = 1, seconds = 0;
     Instant ended{};
     std::optional<std::int64_t> torchft_step{};
+    job::RestartPhases restart{};  ///< in case this step turns out to be a restart's first
 
     Instant began() const;
   };
@@ -79,7 +80,7 @@ class Progress {
   void on_sample(std::int64_t count, Sample sample);
   void commit(Step step);
   void report(const Step& step, Instant began);
-  void announce(const Landing& landing, Instant began);
+  void announce(const Landing& landing, const Step& first);
   void compare(const Fingerprint& again);
 
   const RunContext& run_;

@@ -54,6 +54,8 @@ def train(folder, steps, saves=True):
 torch.manual_seed(0)
 net = Net(8, 8, dtype=dtype)
 rows = [{"x": x} for x in torch.randn(64, 8, dtype=dtype)]
+if "stream" in words:
+    rows = torch.utils.data.datapipes.iter.IterableWrapper(rows * 3, deepcopy=False)
 if "folds" in words:  # The second one overwrites the checkpoints of the first.
     train("out/main", 10)
 if "two" in words:

@@ -65,12 +65,18 @@ def _measure(pid: int) -> _Usage:
 
 
 class Activity:
-    """Follows one process through one stall."""
+    """Follows one process through one stall.
 
-    def __init__(self, pid: int) -> None:
+    Work is averaged over windows of `seconds`. `has_worked` is presumed until the first has passed.
+    """
+
+    def __init__(
+        self, pid: int, seconds: float = _WINDOW_SECONDS, has_worked: bool = False
+    ) -> None:
         self._pid = pid
+        self._window_seconds = seconds
         self._last: _Usage | None = None
-        self._has_worked = False  # in the last window
+        self._has_worked = has_worked  # in the last window
 
     def look(self) -> Doing:
         process = Path(f"/proc/{self._pid}")
@@ -88,7 +94,7 @@ class Activity:
 
     def _others_work(self) -> bool:
         before = self._last = self._last or _measure(self._pid)
-        if (seconds := time.monotonic() - before.time) >= _WINDOW_SECONDS:
+        if (seconds := time.monotonic() - before.time) >= self._window_seconds:
             now = self._last = _measure(self._pid)
             self._has_worked = (
                 now.cpu_seconds - before.cpu_seconds > _BUSY_CORES * seconds

@@ -6,7 +6,7 @@ import json
 import os
 import socket
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO
 
@@ -26,20 +26,33 @@ class Checker:
         self._mark = f"tests{os.urandom(8).hex()}"  # Several nodes may share a host.
         self._lines: IO[str]
         self._thread = ThreadPoolExecutor(1)
+        self._early_start: Future[None] | None = None  # until the next order
+
+    def start_early(self) -> None:
+        """Lets the checker import torch while the ranks are still ending."""
+        if self._early_start is None:
+            self._early_start = self._thread.submit(self._start, self._sorted_setups(), False)
 
     def obey(self, order: BeginTests | Test | EndTests) -> None:
-        if not isinstance(order, Test):
+        start = self._early_start
+        self._early_start = None
+        if not isinstance(order, Test) and start is None:
             kill_descendants(self._session, only=self._mark)
         if isinstance(order, BeginTests) and not order.is_live:
             kill_descendants(self._session, only=RANK_MARK)  # Old ranks may hold GPU memory.
+        if isinstance(order, BeginTests) and start is None:
+            start = self._thread.submit(self._start, self._sorted_setups(), order.is_live)
         if not isinstance(order, EndTests):
-            self._thread.submit(self._test, order, [self.setups[n] for n in sorted(self.setups)])
+            self._thread.submit(self._test, order, start)
 
-    def _test(self, order: BeginTests | Test, setups: list[Setup]) -> None:
+    def _sorted_setups(self) -> list[Setup]:
+        return [self.setups[rank] for rank in sorted(self.setups)]
+
+    def _test(self, order: BeginTests | Test, start: Future[None] | None) -> None:
         tested = Tested(order.round, error="the checker has ended; see `teson logs`")
         try:
-            if isinstance(order, BeginTests):
-                self._start(setups, order.is_live)
+            if start:
+                start.result()  # This raises the start's error, if there was one.
             print(json.dumps(vars(order)), file=self._lines, flush=True)
             if answer := self._lines.readline():
                 tested = Tested(order.round, **json.loads(answer))

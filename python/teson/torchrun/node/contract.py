@@ -15,10 +15,15 @@ _RUN_PATH = "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0], run
 _COUNT = "import sys, torch.distributed.run as r; print(r.determine_local_world_size(sys.argv[1]))"
 
 
-def local_world_size(wanted: str) -> int:
-    """Resolves --nproc-per-node. For a word such as "gpu", a child process asks torch."""
+def local_world_size(wanted: str, before: int = 0) -> int:
+    """Resolves --nproc-per-node. For a word such as "gpu", a child process asks torch.
+
+    That takes an import of torch, so a restart keeps the number from `before`, as torchrun does.
+    """
     if wanted.isdigit():
         return int(wanted)
+    if before:
+        return before
     asked = subprocess.run([sys.executable, "-c", _COUNT, wanted], capture_output=True, text=True)
     if asked.returncode != 0:
         raise ValueError(f"--nproc-per-node {wanted}: " + asked.stderr.strip().rpartition("\n")[2])

@@ -54,6 +54,7 @@ class Node:
         self._pythons: list[Python] = []
         self._ranks: dict[int, Python] = {}
         self._readers: dict[int, Callable[[], None]] = {_KEEPER: self._read_orders}
+        self._is_terminating = False
         self._may_have_exits = False  # While False, the loop need not look at each process.
         # Stacks are collected on a thread, since all ranks would seem hung if polls had to wait.
         self._surveys = ThreadPoolExecutor(1)
@@ -128,6 +129,8 @@ class Node:
             self._pass_on(order.signal)
         elif isinstance(order, messages.Terminate):
             self._terminate(order.signal)
+            if order.tests_follow:
+                self._checker.start_early()
         elif isinstance(order, messages.DumpStacks):
             self._surveys.submit(self._send_stacks, order)
         elif isinstance(order, (messages.BeginTests, messages.Test, messages.EndTests)):
@@ -143,6 +146,8 @@ class Node:
                 if python.is_blocked():
                     self._report(rank, messages.Blocked())
                 python.poll()
+            if self._is_terminating:
+                self._report_if_idle()
         else:
             for rank, python in self._ranks.items():
                 if not isinstance(order, messages.MayWrite) or order.rank == rank:
@@ -160,7 +165,7 @@ class Node:
         self._checker = Checker(self._controller, order.session, self._address)
         kill_descendants(order.session)
         self._storage.restore(order)
-        self._size = local_world_size(options["nproc-per-node"])
+        self._size = local_world_size(options["nproc-per-node"], order.ranks_before)
         # This reserves a port for rank 0's store. The store can bind it too, by SO_REUSEADDR.
         self._port.bind((self._address, 0))
         self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -289,7 +294,7 @@ class Node:
                     self._controller.send(messages.Signalled(number))
 
     def _terminate(self, number: int) -> None:
-        self._may_have_exits = True
+        self._may_have_exits = self._is_terminating = True
         if number == signal.SIGKILL:
             self._surveys.submit(lambda: None).result()  # The stacks of a hang come first.
         for launched in self._launched:
@@ -297,6 +302,14 @@ class Node:
             is_at_once = number == signal.SIGKILL or (number == signal.SIGTERM and is_deaf)
             seconds = 0 if is_at_once else int(self._job.options["shutdown-timeout"])
             launched.terminate(number, seconds)
+        for python in self._pythons:
+            python.gpu_waits = 0  # A handler of the signal gets its time to begin.
+
+    def _report_if_idle(self) -> None:
+        # Each process is looked at, so that all measurements begin together.
+        idle = [each.is_idle(self._ranks_of(each)) for each in self._launched]
+        if all(idle):
+            self._controller.send(messages.Idle())
 
     def _settle(self, order: messages.Settle) -> None:
         """Discards or restores backups, and at an attempt's end deals with leftover processes."""

@@ -35,6 +35,9 @@ from teson.torchrun.node.storage import Storage
 _CLEANUP_SECONDS = 10
 # A healthy process needs half a minute to release some hundred gigabytes of pinned memory.
 _DEATH_SECONDS = 120
+# After a failure, a process that outlives SIGTERM is idle if it does no work for this long.
+_IDLE_SECONDS = 5
+_IDLE_POLLS = 10  # the same time, in the controller's polls
 RANK_MARK = "rank"
 _OUR_FRAME = re.compile("teson/(torchrun|common)/")
 
@@ -81,6 +84,7 @@ class Python:
         self.claim: int = Claim.NONE
         self.ignores_sigterm = False
         self.is_polled = False
+        self.gpu_waits = 0  # consecutive polls that found the rank stuck behind a collective
         self._frames: list[str] = []
         own = {"rank": self.rank, "is_launched": not launched.has_python}
         launched.has_python = True
@@ -109,6 +113,7 @@ class Python:
         The rank itself sees only its Python threads.
         """
         self.is_polled = False
+        self.gpu_waits = self.gpu_waits + 1 if answer.waits_for_gpu else 0
         if answer.stuck == Stuck.NO:
             self._activity = Activity(self.pid)
         elif not answer.waits_for_gpu:  # Such a wait spins, which looks like work.
@@ -175,6 +180,7 @@ class Launched:
         self._has_raised = False
         self._signal: int | None = None  # the signal with which we are ending the process
         self._staged: set[str] = set()
+        self._activities: dict[int, Activity] = {}  # by process ID, after the signal
         self._oom_kills_before = count_oom_kills()
 
         environment = contract.environment()
@@ -211,10 +217,22 @@ class Launched:
             return
         self._signal = number
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
-        if number != signal.SIGKILL:
+        if number != signal.SIGKILL and not self._has_raised:  # Its exit handlers may finish.
             with contextlib.suppress(OSError):
                 os.killpg(self.process.pid, number)
                 os.killpg(self.process.pid, signal.SIGCONT)
+
+    def is_idle(self, ranks: list[Python]) -> bool:
+        """Returns whether this process has ended, or its ranks only wait for locks and timers.
+
+        A rank that waits for its GPU spins, so its own answers tell instead of the kernel.
+        """
+        pids = [each.pid for each in ranks if each.gpu_waits < _IDLE_POLLS]
+        doings = set()
+        for pid in pids if ranks else [self.process.pid]:
+            activity = Activity(pid, _IDLE_SECONDS, has_worked=True)
+            doings.add(self._activities.setdefault(pid, activity).look())
+        return self.has_ended or Doing.WORK not in doings
 
     def has_succeeded(self) -> bool:
         return self.process.returncode == 0 and self._signal is None

@@ -1,0 +1,53 @@
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <map>
+#include <utility>
+
+#include "teson/base/clock.h"
+#include "teson/job/records.h"
+
+namespace teson::cluster::torchrun {
+
+/// Divides the time from a job's last step to the end of its next step into the phases of a
+/// restart. If several attempts are needed, their phases add up. It reads no clock.
+class RestartTimer {
+ public:
+  enum class Phase : std::uint8_t {
+    detection,   ///< the ranks run, and no failure is known
+    teardown,    ///< from a known failure until the nodes have put the files back
+    host_tests,  ///< see Diagnosis
+    start_up,    ///< from then until a step is made; `phases` divides this time further
+  };
+
+  explicit RestartTimer(Instant last_step) : last_step_(last_step), entered_(last_step) {}
+
+  /// May be called again and again with the same phase.
+  void enter(Phase phase, Instant at) {
+    spent_[std::exchange(phase_, phase)] += at - std::exchange(entered_, at);
+  }
+  /// A rank has imported torch, made its process group, or called its framework's training loop.
+  /// Loading begins at the last of these events.
+  void on_started_up(Instant at) { started_up_ = at; }
+  /// For the first step after the restart.
+  job::RestartPhases phases(Instant step_began, Instant step_ended) {
+    const Duration ours =
+        spent_[Phase::detection] + spent_[Phase::teardown] + spent_[Phase::host_tests];
+    step_began = std::max(step_began, last_step_ + ours);
+    const Instant loading_began = std::clamp(started_up_, last_step_ + ours, step_began);
+    return {
+        {"detection", spent_[Phase::detection]},   {"teardown", spent_[Phase::teardown]},
+        {"host tests", spent_[Phase::host_tests]}, {"start-up", loading_began - last_step_ - ours},
+        {"loading", step_began - loading_began},   {"first step", step_ended - step_began}};
+  }
+
+ private:
+  Instant last_step_;
+  Phase phase_ = Phase::detection;
+  Instant entered_;
+  std::map<Phase, Duration> spent_;
+  Instant started_up_{};
+};
+
+}  // namespace teson::cluster::torchrun

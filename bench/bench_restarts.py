@@ -90,9 +90,11 @@ def spare(folder: Path) -> Iterator[dict[str, Any]]:
         line = {"name": f"restarts.first_step.{name}", "value": value, "unit": "CPU s"}
         yield line | {"peer": "no cache", "peer_value": cold, "ratio": value / cold}
     (printed,) = map(float, re.findall(r"the restart cost .* and (\S+) s", ours))
-    before, after = map(float, re.findall("(?:0 ends step 6|1 ends step 5) at (.*)", ours))
+    ends = re.findall("(?:0 ends step [56]|1 ends step 5) at (.*)", ours)
+    earlier, last, first = map(float, ends)
+    delay = (first - last) - (last - earlier)
     line = {"name": "restarts.printed_cost", "value": printed, "unit": "s", "peer": "the script"}
-    yield line | {"peer_value": after - before, "ratio": printed / (after - before)}
+    yield line | {"peer_value": delay, "ratio": printed / delay}
 
 
 def teardown(folder: Path) -> Iterator[dict[str, Any]]:

@@ -196,7 +196,8 @@ class Deputy {
   Instant may_claim_until_{};
 };
 
-// What ends this agent. Of those that a run has started it is the run alone.
+// What ends this agent. Of those that a run has started it is the run alone. SIGUSR1 and SIGUSR2
+// are taken only to be dropped: SLURM's --signal also reaches the controller, which acts on it.
 sigset_t block_ending_signals(bool is_started_by_run) {
   sigset_t ending = job::heeded_signals();
   if (is_started_by_run) sigemptyset(&ending);
@@ -266,7 +267,6 @@ int run_host(const HostArguments& arguments) {
     }
     lost_pods.look(has_owner);
     const int signal = sigtimedwait(&ending, nullptr, &interval);
-    // SLURM's --signal goes to every node's launcher, and the controller's passes it on.
     if (signal < 0 || signal == SIGUSR1 || signal == SIGUSR2) continue;
     if (signal != SIGTERM || leaves || !server || !server->is_busy()) break;
     leaves = true;

@@ -21,8 +21,8 @@ namespace teson::simulation {
 /// whoever reports first. The public functions are those of JobScenario.
 class TorchrunJob {
  public:
-  /// With `timed_nodes`, the job has that many nodes, a call takes 50 ms on average, and one rank is
-  /// killed. `traffic` then gives the time from that kill until the last node starts its rank again.
+  /// With `timed_nodes`, the job has that many nodes, a call takes 50 ms on average, and one rank
+  /// is killed. `traffic` then gives the time from that kill until all ranks are started again.
   TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed, const std::filesystem::path& folder,
               int timed_nodes = 0);
 

@@ -105,19 +105,24 @@ def test_a_deadlock_in_the_script_costs_no_host(case):
 def test_the_hosts_are_not_tested_if_one_is_known_to_be_unhealthy(case):
     (case.folder / "hold").touch()
     meeting = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+    healthy = "echo '00000000:18:00.0, 0, Not Active, Not Active, P0'"
+    driver = f"[ -e {case.folder}/broken-$SLURMD_NODENAME ] && exit 15; {healthy}"
+    write_program(case.folder / "nvidia-smi", driver)
 
-    def node(rank):
-        words = [*meeting, f"--node-rank={rank}", "--hang-timeout=30", ASYNCHRONOUS, 1800]
-        return start(case, *words, SLURMD_NODENAME=f"n{rank}")
+    def node(rank):  # GPUs are checked once a minute.
+        words = [*meeting, f"--node-rank={rank}", "--hang-timeout=90", ASYNCHRONOUS, 1800]
+        path = f"{case.folder}:{os.environ['PATH']}"
+        return start(case, *words, SLURMD_NODENAME=f"n{rank}", PATH=path)
 
-    run, evicted = node(0), node(1)
+    run = node(0)
+    node(1)
     run.wait_step(1, 600)
     node(2)
     run.wait_step(14, 600)
-    evicted.process.terminate()
+    (case.folder / "broken-n1").touch()
     wait_until(lambda: "ended after step" in run.text(), 600, run.text)
     (case.folder / "hold").unlink()
-    expect(run, 0, "host 'n1' is unhealthy", "hang of all ranks", "resumed from step 10")
+    expect(run, 0, "host 'n1' is unhealthy", "faulty host 'n1': hang", "resumed from step 10")
     assert "the hosts are tested" not in run.text()
 
 

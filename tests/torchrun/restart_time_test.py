@@ -21,6 +21,7 @@ def test_a_handler_of_sigterm_is_killed_early_only_if_all_ranks_are_idle(case):
         "on_several_hosts": (THREE_HOSTS, "kill", "idle", []),
         "own_limit": ([*TWO, "--shutdown-timeout=100"], "kill", "idle", [0]),
         "one_host_works": (THREE_HOSTS, "raise", "computes", [0, 1]),
+        "awaits_a_server": (TWO, "kill", "uploads", [0]),
         "a_thread_works": (TWO, "kill", "joins", [0]),
     }
     runs = {}
@@ -34,6 +35,22 @@ def test_a_handler_of_sigterm_is_killed_early_only_if_all_ranks_are_idle(case):
         assert ("SIGKILL" if fault == "kill" else "a planted bug") in failure["cause"]
         found = sorted(path.name for path in (case.folder / name).glob("handled-*"))
         assert found == [f"handled-{rank}" for rank in handled], name
+
+
+@pytest.mark.forks("torch")
+def test_a_rank_that_has_raised_may_finish_its_save(case):
+    (case.folder / "script.py").write_text(
+        "import pathlib, threading, time, torch, teson\n"
+        "def save():\n"
+        "    end = time.monotonic() + 5\n"
+        "    while time.monotonic() < end: sum(range(10**5))\n"
+        "    pathlib.Path('saved').touch()\n"
+        "teson.should_save()\n"
+        "threading.Thread(target=save).start()\n"
+        "raise ValueError('a planted bug')\n"
+    )
+    expect(start(case, "--max-restarts=0", "script.py"), 1, "a planted bug")
+    assert (case.folder / "saved").exists()
 
 
 def test_a_restart_does_not_ask_torch_for_the_number_of_ranks_again(case):

@@ -51,6 +51,7 @@ class Link:
 
     def __init__(self, node: str) -> None:
         self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
+        self.awaits_data: Callable[[], bool] = lambda: False
         self.gpu_queue = collectives.GpuQueue()
         self._node = node
         self._failed_hooks: set[str] = set()
@@ -215,7 +216,8 @@ class Link:
         # The CPU runs ahead of the GPU, and may wait for the GPU anywhere in the script.
         if waits_for_gpu := self.gpu_queue.has_work():
             stuck = Stuck.IN_PASS
-        return messages.Collectives(total, steady | self.gpu_queue.started(), stuck, waits_for_gpu)
+        issued = steady | self.gpu_queue.started()
+        return messages.Collectives(total, issued, stuck, waits_for_gpu, self.awaits_data())
 
     @muted()
     def _write_native_stack(self, has_records: bool) -> None:

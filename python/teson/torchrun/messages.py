@@ -324,6 +324,7 @@ class Collectives(RankReport):
     issued: dict[str, int] = field(default_factory=dict)
     stuck: Stuck = Stuck.NO
     waits_for_gpu: bool = False
+    awaits_data: bool = False  # The rank waits for a server, or for a thread that may be working.
 
 
 class Blocked(RankReport):

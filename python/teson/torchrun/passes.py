@@ -57,6 +57,15 @@ def _callers(*innermost: FrameType) -> set[tuple[object, str]]:
     return {(each.f_globals.get("__name__"), each.f_code.co_name) for each in frames}
 
 
+def _awaits_data() -> bool:
+    """Whether any thread waits for a server, or the main thread for another thread or process."""
+    frames = sys._current_frames()
+    if any(module in _MODULES_OF_REQUESTS for module, _ in _callers(*frames.values())):
+        return True
+    callers = _callers(frames[threading.main_thread().ident or 0])
+    return _JOIN in callers or any(module in _MODULES_OF_FETCHES for module, _ in callers)
+
+
 def is_capturing() -> bool:
     import torch
 
@@ -100,6 +109,7 @@ class Passes:
         self._progress_at = 0.0
         self._functions: object = None  # the functions that the training threads were in then
         link.find_stuck = self._find_stuck
+        link.awaits_data = _awaits_data
 
     def install(self) -> None:
         import torch
@@ -162,11 +172,9 @@ class Passes:
         if progress != self._progress or not is_in_step:
             self._progress = progress
             self._progress_at = time.monotonic()
-        if time.monotonic() < self._progress_at + _STUCK_SECONDS:
+        if time.monotonic() < self._progress_at + _STUCK_SECONDS or _awaits_data():
             return Stuck.NO
         frames = sys._current_frames()
-        if any(module in _MODULES_OF_REQUESTS for module, _ in _callers(*frames.values())):
-            return Stuck.NO
         # On an accelerator, autograd runs on threads that Python has not started.
         for thread in threading.enumerate():
             if thread is not threading.main_thread() and type(thread) is not threading._DummyThread:
@@ -177,8 +185,6 @@ class Passes:
             return Stuck.NO
         callers = _callers(frames[threading.main_thread().ident or 0])
         modules = {module for module, _ in callers}
-        if modules & _MODULES_OF_FETCHES or _JOIN in callers:
-            return Stuck.NO
         is_update_due = seen.backward_passes == self._passes_per_update > 0
         is_in_pass = modules & _MODULES_OF_PASSES or _TRAINERS_PASS in callers
         return Stuck.IN_PASS if is_update_due or is_in_pass else Stuck.IN_STEP

@@ -16,10 +16,8 @@ class FailureRate {
 
   void add_failure() { ++failures_; }
   /// The rate on which to base advice. One or two failures, as in a trial with a kill, show none.
-  FailureRate established() const {
-    FailureRate rate = *this;
-    if (failures_ < 3) rate.failures_ = 0;
-    return rate;
+  FailureRate established(Instant at) const {
+    return failures_ == 1 || failures_ == 2 ? FailureRate(nodes_, {}, at) : *this;
   }
   /// A day at most. Without failures it begins at what is usual for so many nodes, and grows.
   double mtbf_seconds(Instant at) const;

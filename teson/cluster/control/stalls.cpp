@@ -24,7 +24,9 @@ bool Stalls::on_quorum_event(const quorum::Event& event) {
   if (stops_.is_stopping() && can_be_replaced && waited > budget.grace() / 2 &&
       to_seconds(waited) > budget.longest_step_seconds())
     groups_.tell(*group, ReplicaLifecycle::Dismissed{"it holds up the stop", /*is_planned=*/true});
-  if (!stops_.is_stopping() && run_.config.cluster.fault_tolerance && !groups_.any_trains(group))
+  // A first step may wait for a compiler's lock that another job holds.
+  const bool may_restart = run_.first_commit && run_.config.cluster.fault_tolerance;
+  if (may_restart && !stops_.is_stopping() && !groups_.any_trains(group))
     end_if_deadlocked(*group, event);
   return true;
 }
@@ -32,8 +34,9 @@ bool Stalls::on_quorum_event(const quorum::Event& event) {
 // The lighthouse reports a stall every second, for as long as no worker of the replica is active.
 void Stalls::end_if_deadlocked(Group& group, const quorum::Event& event) {
   if (stall_.since_ns != event.evidence_at_ns) {
-    deadlock_limit_ = std::max(deadlock_limit_, 3 * stall_.waited);
-    stall_ = {.since_ns = event.evidence_at_ns};
+    if (stall_.instance == group.instance)
+      deadlock_limit_ = std::max(deadlock_limit_, 3 * stall_.waited);
+    stall_ = {.instance = group.instance, .since_ns = event.evidence_at_ns};
   }
   stall_.waited = Duration(event.at_ns - event.evidence_at_ns);
   const Duration at_stake = has_checkpoint_ ? Duration() : now() - run_.began - stall_.waited;

@@ -20,6 +20,7 @@ class Stalls {
 
  private:
   struct Stall {
+    std::uint64_t instance = 0;
     std::int64_t since_ns = 0;
     Duration waited{};
     bool is_surveyed = false;

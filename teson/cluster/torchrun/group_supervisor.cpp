@@ -459,16 +459,24 @@ bool GroupSupervisor::can_test_hosts() const {
          !attempt_.node_of.empty() && !diagnosis_;
 }
 
+// If the job can leave a host that a health check has named, the next attempt is the test. A dead
+// port may be the switch's fault, which only a comparison of all hosts tells.
+std::optional<int> GroupSupervisor::node_named_by_health_check() const {
+  Cordon& cordon = parts_.cordon;
+  if (!has_hidden_cause() || !run_.acts_on_health() || !cordon.dead_ports().empty()) return {};
+  for (int node = 0; node < size_; ++node) {
+    const std::string host = nodes_.host(node);
+    const bool is_faulty = cordon.has(host, Cordon::Reason::unhealthy) &&
+                           !cordon.has(host, Cordon::Reason::ordered_out);
+    if (is_faulty && parts_.supply.has_spare(group(), host)) return node;
+  }
+  return {};
+}
+
 bool GroupSupervisor::needs_host_tests() const {
   const bool is_expected = attempt_.sequel.is_set() || parts_.stops.is_stopping();
-  if (is_expected || attempt_.failures.empty() || !has_hidden_cause()) return false;
-  // If a health check has named a host that the job can leave, the next attempt is the test. A
-  // dead port may be the switch's fault, which only a comparison of all hosts tells.
-  const std::string named = parts_.cordon.unhealthy_host_of(replica_);
-  const bool is_explained = !named.empty() && run_.acts_on_health() &&
-                            parts_.cordon.dead_ports().empty() &&
-                            parts_.supply.has_spare(group(), named);
-  return can_test_hosts() && !is_explained;
+  return !is_expected && !attempt_.failures.empty() && has_hidden_cause() && can_test_hosts() &&
+         !node_named_by_health_check();
 }
 
 void GroupSupervisor::end_with(Sequel sequel) {
@@ -551,7 +559,7 @@ void GroupSupervisor::decide() {
 }
 
 std::string GroupSupervisor::blame() {
-  const auto culprit = diagnosis_ ? diagnosis_->culprit() : std::nullopt;
+  const auto culprit = diagnosis_ ? diagnosis_->culprit() : node_named_by_health_check();
   const bool has_suspects = !attempt_.stalls.lasting_suspects().empty();
   RankFailure& first = attempt_.first_failure.emplace(first_failure());
   first.node = culprit.value_or(first.node.value_or(attempt_.node_of[first.rank]));

@@ -107,6 +107,8 @@ class GroupSupervisor {
   void poll();
   Duration cost_of_restart() const;
   bool can_test_hosts() const;
+  /// After a failure that any host could have caused.
+  std::optional<int> node_named_by_health_check() const;
   bool needs_host_tests() const;
   RestartTimer::Phase restart_phase() const;
   /// After a failure: ends the other ranks, and kills them as soon as none does any work.

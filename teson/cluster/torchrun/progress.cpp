@@ -20,10 +20,14 @@ constexpr Duration verdict_wait_max = std::chrono::minutes(2);
 // A gradient scaler finds its scale within 16 skipped steps.
 constexpr int skipped_steps_max = 20;
 
+Duration duration_of(double seconds) {
+  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
+}
+
 }  // namespace
 
 Instant Progress::Step::began() const {
-  return ended - std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
+  return ended - duration_of(seconds);
 }
 
 Progress::Progress(const RunContext& run, JobProgress& job, int replica, bool expects_older)
@@ -107,7 +111,8 @@ void Progress::on_step(int rank, std::int64_t count, JsonFields& message) {
   if (base_) return commit(step);
   held_.push_back(step);
   if (job_.last_step)
-    held_.back().restart = job_.restart_timer(replica_).phases(step.began(), step.ended);
+    held_.back().restart = job_.restart_timer(replica_).phases(
+        step.began(), step.ended, duration_of(job_.usual_step_seconds));
   if (!step.torchft_step) check_.on_step(count, ranks);
 }
 
@@ -223,8 +228,10 @@ void Progress::report(const Step& step, Instant began) {
 void Progress::announce(const Landing& landing, const Step& first) {
   const auto lost = std::max<std::int64_t>(0, history_.steps.back().step - landing.step);
   std::string cost = fmt::format("{} step{}", lost, lost == 1 ? "" : "s");
-  if (job_.last_step)
-    cost += fmt::format(" and {:.1f} s", to_seconds(first.ended - *job_.last_step));
+  Duration time{};
+  for (const auto& phase : first.restart)
+    time += phase.second;
+  if (!first.restart.empty()) cost += fmt::format(" and {:.1f} s", to_seconds(time));
   run_.journal.resumed(landing.step, fmt::format("{}; the restart cost {}", landing.text, cost),
                        first.restart);
   if (landing.is_rounded)

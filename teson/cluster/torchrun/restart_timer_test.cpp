@@ -9,7 +9,7 @@ namespace {
 
 using namespace std::chrono_literals;
 
-TEST(RestartTimer, the_phases_of_two_attempts_add_up_to_the_time_between_two_steps) {
+TEST(RestartTimer, the_phases_of_two_attempts_add_up_to_the_delay_of_the_next_step) {
   using enum RestartTimer::Phase;
   const Instant last_step(1000s);
   RestartTimer timer(last_step);
@@ -24,7 +24,19 @@ TEST(RestartTimer, the_phases_of_two_attempts_add_up_to_the_time_between_two_ste
   timer.on_started_up(last_step + 200s);
   const job::RestartPhases expected{{"detection", 120s}, {"teardown", 10s}, {"host tests", 30s},
                                     {"start-up", 40s},   {"loading", 7s},   {"first step", 82s}};
-  EXPECT_EQ(timer.phases(last_step + 207s, last_step + 289s), expected);
+  EXPECT_EQ(timer.phases(last_step + 207s, last_step + 295s, 6s), expected);
+}
+
+TEST(RestartTimer, the_usual_time_of_a_step_is_no_cost_wherever_it_is_spent) {
+  const Instant last_step(1000s);
+  RestartTimer timer(last_step);
+  // A step takes 30 s, of which 20 go to its batch. The job dies 5 s into a batch.
+  timer.enter(RestartTimer::Phase::start_up, last_step + 5s);
+  timer.on_started_up(last_step + 100s);
+  Duration sum{};
+  for (const auto& [name, time] : timer.phases(last_step + 120s, last_step + 130s, 30s))
+    sum += time;
+  EXPECT_EQ(sum, 100s);
 }
 
 }  // namespace

@@ -209,7 +209,7 @@ void Snapshots::advise(const std::string& reason) {
   if (explained_.insert(reason).second) run_.journal.show("teson takes no snapshots: " + reason);
   if (job_.saved.empty() || std::exchange(has_advised_, true)) return;
   const double stall = job_.save_stall_seconds;
-  const FailureRate rate = run_.failure_rate.established();
+  const FailureRate rate = run_.failure_rate.established(now());
   const double best = rate.best_interval_seconds(stall, stall, now());
   run_.journal.show(fmt::format(
       "the script's save stalls it for {:.1f} s. With a failure every {:.2g} h, it loses least by "

@@ -1,6 +1,7 @@
 """teardown.py FAULT HANDLER: the last rank fails once, and the others handle SIGTERM.
 
-A handler that comes to its end leaves the file handled-RANK. No rank imports torch.
+A handler that comes to its end leaves the file handled-RANK. Only the handler "uploads"
+imports torch.
 """
 
 import atexit
@@ -9,6 +10,7 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 fault, handler = sys.argv[1:]
@@ -28,6 +30,8 @@ def handle(*_):
     elif rank > 0:  # as at a barrier
         while not Path("handled-0").exists():
             time.sleep(0.1)
+    elif handler == "uploads":
+        ThreadPoolExecutor().submit(time.sleep, 12).result()
     elif handler == "computes":
         compute(12)
     else:
@@ -40,6 +44,8 @@ def handle(*_):
 if Path("failed").exists():
     Path("restarted").touch()
     sys.exit()
+if handler == "uploads":
+    import torch  # noqa: F401
 if rank < size - 1:
     signal.signal(signal.SIGTERM, handle)
     Path(f"ready-{rank}").touch()

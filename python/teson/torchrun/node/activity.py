@@ -78,7 +78,8 @@ class Activity:
         self._last: _Usage | None = None
         self._has_worked = has_worked  # in the last window
 
-    def look(self) -> Doing:
+    def look(self, spins: bool = False) -> Doing:
+        """`spins` says that the process is known to wait in a busy loop, so CPU time is no work."""
         process = Path(f"/proc/{self._pid}")
         try:
             if _status_of(process)[0] == "T":
@@ -86,18 +87,18 @@ class Activity:
             kernel_function = (process / "wchan").read_text()  # of the main thread
         except OSError:
             return Doing.WORK
-        if "futex" in kernel_function and not self._others_work():
+        if (spins or "futex" in kernel_function) and not self._others_work(spins):
             return Doing.NOTHING
         if "nanosleep" in kernel_function and not self._others_work():
             return Doing.SLEEP
         return Doing.WORK
 
-    def _others_work(self) -> bool:
+    def _others_work(self, spins: bool = False) -> bool:
         before = self._last = self._last or _measure(self._pid)
         if (seconds := time.monotonic() - before.time) >= self._window_seconds:
             now = self._last = _measure(self._pid)
             self._has_worked = (
-                now.cpu_seconds - before.cpu_seconds > _BUSY_CORES * seconds
+                (now.cpu_seconds - before.cpu_seconds > _BUSY_CORES * seconds and not spins)
                 or now.bytes - before.bytes > _BUSY_BYTES_PER_SECOND * seconds
                 or bool(now.threads_in_storage & before.threads_in_storage)
             )

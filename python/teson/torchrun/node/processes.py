@@ -84,6 +84,7 @@ class Python:
         self.claim: int = Claim.NONE
         self.ignores_sigterm = False
         self.is_polled = False
+        self.awaits_data = False  # according to the last answer
         self.gpu_waits = 0  # consecutive polls that found the rank stuck behind a collective
         self._frames: list[str] = []
         own = {"rank": self.rank, "is_launched": not launched.has_python}
@@ -113,6 +114,7 @@ class Python:
         The rank itself sees only its Python threads.
         """
         self.is_polled = False
+        self.awaits_data = answer.awaits_data
         self.gpu_waits = self.gpu_waits + 1 if answer.waits_for_gpu else 0
         if answer.stuck == Stuck.NO:
             self._activity = Activity(self.pid)
@@ -216,8 +218,10 @@ class Launched:
         if self.has_succeeded():  # The process ID may have been reused by now.
             return
         self._signal = number
+        if self._has_raised and number != signal.SIGKILL:
+            return  # Its exit handlers have their own limit, and may be finishing a save.
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
-        if number != signal.SIGKILL and not self._has_raised:  # Its exit handlers may finish.
+        if number != signal.SIGKILL:
             with contextlib.suppress(OSError):
                 os.killpg(self.process.pid, number)
                 os.killpg(self.process.pid, signal.SIGCONT)
@@ -225,13 +229,13 @@ class Launched:
     def is_idle(self, ranks: list[Python]) -> bool:
         """Returns whether this process has ended, or its ranks only wait for locks and timers.
 
-        A rank that waits for its GPU spins, so its own answers tell instead of the kernel.
+        A rank that is stuck behind a collective on its GPU spins, so only its I/O counts as work.
         """
-        pids = [each.pid for each in ranks if each.gpu_waits < _IDLE_POLLS]
-        doings = set()
-        for pid in pids if ranks else [self.process.pid]:
+        spinning = {each.pid: each.gpu_waits >= _IDLE_POLLS for each in ranks}
+        doings = {Doing.WORK for each in ranks if each.awaits_data}
+        for pid, spins in (spinning or {self.process.pid: False}).items():
             activity = Activity(pid, _IDLE_SECONDS, has_worked=True)
-            doings.add(self._activities.setdefault(pid, activity).look())
+            doings.add(self._activities.setdefault(pid, activity).look(spins))
         return self.has_ended or Doing.WORK not in doings
 
     def has_succeeded(self) -> bool:

@@ -11,7 +11,8 @@ class Coverage {
  public:
   Coverage(const RunContext& run, JobProgress& job) : run_(run), job_(job) {}
 
-  /// `elapsed`: since the attempt's start. `has_hooks`: some Python has loaded them.
+  /// `elapsed`: the time since the attempt's start. `has_hooks`: a Python process has loaded
+  /// Tesón's hooks.
   void look(const Progress& progress, Duration elapsed, bool has_hooks);
   /// The script seems to train, or to have trained, although no step was ever seen.
   void on_unseen_steps(bool has_hooks);

@@ -8,9 +8,9 @@
 
 namespace teson::cluster::torchrun {
 
-/// The run folder of a command without --run-dir: teson-runs/NAME. It is not below runs/, which
-/// scripts clear because it is TensorBoard's, but a run that has begun there stays there. If the
-/// working directory is read-only, the folder lies below $XDG_STATE_HOME.
+/// Chooses the run folder of a command without --run-dir: teson-runs/NAME. The folder is not below
+/// runs/, TensorBoard's default, which scripts often clear; but a run that began in runs/ stays
+/// there. If the working directory is read-only, the folder lies below $XDG_STATE_HOME.
 class DefaultFolder {
  public:
   /// `endpoint`: the rendezvous of a job with a launcher on each node, or empty.

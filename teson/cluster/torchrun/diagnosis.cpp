@@ -119,7 +119,7 @@ void Diagnosis::conclude() {
 void Diagnosis::blame(int node, const std::string& evidence) {
   if (!culprit_) culprit_ = node;
   parts_.cordon.on_unhealthy(nodes_.host(node), evidence);
-  // Each reason counts, so that it is used after the hosts that are only in doubt.
+  // Each reason counts, so this host is used only after the hosts that are merely suspect.
   parts_.cordon.add(nodes_.host(node), Cordon::Reason::suspect);
   parts_.cordon.remember(nodes_.host(node), evidence);
 }

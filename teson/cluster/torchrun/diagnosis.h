@@ -12,10 +12,11 @@
 
 namespace teson::cluster::torchrun {
 
-/// Looks for the hosts that hold up a job, when its ranks do not tell. Each node tests its own
-/// GPUs, and then the nodes test their links in pairs (python/teson/common/link_check.py). A host
-/// that fails where the others pass becomes unhealthy. A test counts as hung after two minutes on
-/// one host. A pair gets 20 s, plus five times what its hosts needed alone.
+/// Finds the faulty hosts of a failed or slow job when the ranks' reports name none. Each node
+/// tests its own GPUs, and then the nodes test their links in pairs
+/// (python/teson/common/link_check.py). A host that fails where other hosts pass is marked
+/// unhealthy. A test counts as hung after two minutes on one host. A pair gets 20 s, plus five
+/// times what its hosts needed alone.
 class Diagnosis {
  public:
   /// Begins at once. `occasion` completes "…, so the hosts are tested". `is_live`: the ranks still
@@ -23,17 +24,18 @@ class Diagnosis {
   Diagnosis(Parts& parts, const Nodes& nodes, const std::string& occasion, bool is_live);
 
   void on_tested(int node, JsonFields& message);
-  /// Returns whether it is over, after which it must not be called again. A stop ends it early.
+  /// Returns whether the diagnosis is over, after which `tick` must not be called again. A stop of
+  /// the job ends the diagnosis early.
   bool tick();
-  /// The first node that it has found faulty.
+  /// The first node that was found faulty.
   std::optional<int> culprit() const { return culprit_; }
 
  private:
   struct Tested {
-    double rate = 0;      ///< 0 unless it has passed
+    double rate = 0;      ///< 0 unless the test has passed
     std::string fault{};  ///< a wrong result, a hardware error or a hang
     std::string error = "it does not answer";
-    // With which the node leads a pair:
+    // The settings of the process group in a pair that this node leads:
     std::string address{};
     int port = 0;
     std::string backend{};
@@ -51,7 +53,7 @@ class Diagnosis {
   Instant deadline_{};
   std::set<int> awaited_;
   std::vector<Tested> alone_;
-  std::map<int, Tested> paired_;      ///< each node's latest
+  std::map<int, Tested> paired_;      ///< each node's latest result in a pair
   std::vector<Pairing::Pair> pairs_;  ///< empty in the first round
   Pairing pairing_;
   std::optional<int> culprit_;

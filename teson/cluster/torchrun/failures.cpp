@@ -12,7 +12,7 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-// The second try shows that it repeats, and the third is made on a spare if there is one.
+// The second try shows that the failure repeats, and the third is made on a spare if there is one.
 constexpr std::size_t tries_alike_max = 3;
 
 bool is_of_machine(const std::string& cause) {
@@ -33,7 +33,7 @@ bool is_victim(const RankFailure& failure) {
 
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier) {
   const std::string& cause = failure.cause;
-  // An inner launcher exits alike, whatever has happened.
+  // An inner launcher exits with the same status, whatever has happened.
   const bool repeats = cause == earlier && !failure.traceback.empty();
   return !is_of_machine(cause) && !is_victim(failure) && !repeats;
 }
@@ -43,7 +43,7 @@ bool is_own_exception(const RankFailure& failure) {
 }
 
 bool is_disk_full(const RankFailure& failure) {
-  // torch.save hides the cause behind the last of these.
+  // torch.save reports a full disk as "unexpected pos".
   constexpr std::array signs = {"No space left on device", "Disk quota exceeded",
                                 "unexpected pos "};
   return std::ranges::any_of(

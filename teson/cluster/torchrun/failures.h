@@ -9,27 +9,29 @@
 
 namespace teson::cluster::torchrun {
 
-/// The cause of a hang without a suspect, whose rank says nothing.
+/// The `cause` of a hang without a suspect. The `rank` of such a failure is meaningless.
 inline constexpr std::string_view hang_of_all = "hang of all ranks";
 
 struct RankFailure {
   int rank = 0;
   std::string cause;  ///< "SIGKILL", "exit code 3", "hang" or "ValueError: …"
   std::string traceback{};
-  std::optional<int> node{};  ///< that has reported it
+  std::optional<int> node{};  ///< the node that reported the failure
 };
 
-/// Whether it may only follow from another rank's failure, and so says nothing about its host.
+/// Whether the failure may be a mere consequence of another rank's failure, such as an NCCL error,
+/// and so says nothing about its own host.
 bool is_victim(const RankFailure& failure);
-/// Whether a damaged checkpoint could cause it. `earlier` has ended the last attempt that trained.
+/// Whether a damaged checkpoint could cause the failure. `earlier`: the cause of the last failure
+/// during training.
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier);
-/// Whether the script has raised it, for a reason other than a GPU or a collective.
+/// Whether the failure is an exception of the script, unrelated to a GPU or a collective.
 bool is_own_exception(const RankFailure& failure);
 bool is_disk_full(const RankFailure& failure);
 
-/// Picks the failure that explains the others, which are in the order of their arrival. A rank
-/// whose collective has failed is a victim: of another failure, of a rank whose script has
-/// `returned` too early, or else of a suspect's hang.
+/// Picks the root cause among `failures`, which are in order of arrival. A rank whose collective
+/// has failed is a victim: of another failure, of a rank whose script has `returned` too early, or
+/// else of a suspect's hang.
 RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects,
                         std::optional<int> returned = {});
 
@@ -48,19 +50,19 @@ class Streak {
 /// What is known of a failed attempt.
 struct FailedAttempt {
   RankFailure failure;
-  std::string host{};  ///< to which the failure points; empty if any host may be the cause
-  std::int64_t furthest_step = 0;  ///< of this session
+  std::string host{};  ///< the host that the failure points to; empty if any host may be the cause
+  std::int64_t furthest_step = 0;  ///< the highest step reached in this session
   /// A longer hang limit, or a script without visible steps, may get further the next time.
   bool may_get_further = false;
   /// The script has exported its weights after its last step, and has no checkpoint to resume from.
   bool has_only_final_export = false;
 };
 
-/// Decides what follows a failed attempt. Pure.
+/// Decides whether the job restarts after a failed attempt, and whether to avoid a host. Pure.
 class RestartPolicy {
  public:
   struct Decision {
-    std::string why_final{};  ///< empty: the job restarts
+    std::string why_final{};  ///< why the run ends; empty if the job restarts
     /// The script is the likelier cause, so a spare is preferred, but the host gets no record.
     bool avoids_host = false;
   };

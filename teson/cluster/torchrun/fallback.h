@@ -8,29 +8,34 @@
 
 namespace teson::cluster::torchrun {
 
-/// The checkpoint that a node has handed to the script. No paths: the script chooses.
+/// The checkpoint that a node has handed to the script. Without `paths`, the script chooses.
 struct Choice {
   std::vector<std::string> paths{};
   bool has_earlier = false;
-  std::vector<std::string> words{};  ///< of --resume, filled in
+  std::vector<std::string> words{};  ///< the arguments of --resume, with the paths filled in
 };
 
-/// Makes sure that an attempt finds a checkpoint that loads. Ranks keep the files that they replace
-/// under labels (python/teson/torchrun/protection.py), and this decides which are put back.
+/// Falls back to an earlier checkpoint when the newest does not load. Ranks keep the files that
+/// they replace, grouped under labels (python/teson/torchrun/protection.py). This class decides
+/// which kept files are restored and which are discarded.
 class Fallback {
  public:
-  /// `inherits`: it also settles what the last session has left.
+  /// `inherits`: this object also restores the files of an attempt that the last session left
+  /// unchecked.
   Fallback(JobProgress& job, bool inherits);
 
-  /// What the attempt with this label changes is undone, unless its resume is accepted.
+  /// Marks the file changes of the attempt with this label to be undone, unless its resume is
+  /// accepted.
   void on_unchecked_attempt(const std::string& label);
   void on_accepted(bool keeps_files);
   /// The run is about to be replaced by a new one. Only one earlier run keeps its files.
   void on_new_run();
-  /// An attempt has failed before its first step. Returns whether the next gets another checkpoint.
+  /// An attempt has failed before its first step. Returns whether the next attempt gets another
+  /// checkpoint.
   bool on_failed_start(const Choice& choice);
-  /// Takes back the saves that a failure has interrupted, or a --resume that was only a try.
-  /// Returns whether there was any such thing. `refusal`: the error if that does not help.
+  /// Undoes the saves that a failure has interrupted, and rejects `choice` if no complete
+  /// checkpoint was seen. Returns whether either happened. `refusal`: the error to report if
+  /// undoing the saves does not help.
   bool on_wrong_state(const Choice& choice, const std::string& refusal = "");
   /// The earlier checkpoint was no better, so the user gets the files as the script has left them.
   void give_up(job::RunEnd& end);
@@ -40,7 +45,8 @@ class Fallback {
   /// `lists_files`: the inputs include the files, which are many, and which only one node needs.
   nlohmann::ordered_json past(const job::Config& config, bool lists_files = false) const;
   bool has_given_way() const { return !rejected_.empty() || !undone_.empty(); }
-  /// What the nodes must do while no rank runs; `on_restored` once all have.
+  /// The labels of the files that the nodes must restore while no rank runs. Call `on_restored`
+  /// once all nodes are done.
   const std::vector<std::string>& to_restore() const { return restore_; }
   void on_restored();
   std::vector<std::string> take_obsolete();

@@ -171,7 +171,7 @@ void GroupSupervisor::on_step(bool is_first, double seconds) {
   furthest_step_ = std::max(furthest_step_, progress().step());
   if (!progress().awaits_verdict() && attempt_.life.is_running()) request_timed_save();
   settle(/*is_last=*/false);
-  // It takes three nodes to compare their links, and a spare to make that worth its disturbance.
+  // Comparing links takes three nodes, and is worth disturbing the job only if there is a spare.
   const auto factor = slowdown_.on_step(seconds);
   if (factor && size_ > 2 && can_test_hosts() && parts_.supply.has_spare(group(), nodes_.host(0)))
     diagnosis_.emplace(parts_, nodes_,
@@ -186,7 +186,7 @@ void GroupSupervisor::answer_writes() {
       return;
     if (progress().can_judge() && progress().is_verdict_due_before(write))
       check_resume(&write.save);
-    advance_check();  // its restart must repeat some steps, so no further save may begin
+    advance_check();  // --check must repeat some steps, so no further save may begin
     if (attempt_.life.was_killed() && write.waits) continue;
     progress().on_write(write);
     const int rank = write.save.rank;
@@ -220,7 +220,7 @@ void GroupSupervisor::prepare(int node) {
                {"restore", fallback_.to_restore()}});
 }
 
-// One node looks at the files for all, whose number would otherwise multiply the load on storage.
+// Only one node inspects the files, so that the load on storage does not grow with the job.
 void GroupSupervisor::survey() {
   if (!attempt_.life.advance(Event::nodes_ready)) return;
   fallback_.on_restored();
@@ -274,14 +274,15 @@ void GroupSupervisor::settle(bool is_last) {
        {"is_last", is_last}});
 }
 
-// A script may also export its weights alone, so there the step of its newest full save counts.
+// A script that uses teson.should_save() may also export only its weights, so for such a script the
+// number is the step of its newest full checkpoint.
 std::size_t GroupSupervisor::saves() const {
   if (!attempt_.save_requests.are_for_script()) return job_.progress.saved.size();
   const Save* const newest = history_.newest_complete_save(Save::Content::state);
   return newest != nullptr ? static_cast<std::size_t>(newest->step) : 0;
 }
 
-// A script's asynchronous save may have begun many steps before the wish to leave.
+// A script's asynchronous save may have begun many steps before the request to stop or move.
 bool GroupSupervisor::has_saved_for_leaving() const {
   if (can_save() && attempt_.save_requests.are_for_script())
     return std::cmp_greater_equal(saves(), attempt_.step_before_leaving);
@@ -496,7 +497,7 @@ RankFailure GroupSupervisor::first_failure() const {
                      attempt_.first_returned);
 }
 
-// Whatever its words, an error that ends a long wait within a step may be a timeout.
+// Whatever its message, an error that ends a long wait within a step may be a timeout.
 bool GroupSupervisor::has_hidden_cause() const {
   const RankFailure first = first_failure();
   return first.cause.starts_with("hang") || is_victim(first) ||
@@ -524,7 +525,8 @@ void GroupSupervisor::on_ranks_end() {
                      /*is_live=*/false);
 }
 
-// What follows, which on_attempt_end does once the nodes have settled the files.
+// Decides what follows the attempt. on_attempt_end acts on the decision once the nodes have settled
+// the files.
 void GroupSupervisor::decide() {
   if (!attempt_.life.advance(Event::decided)) return;
   const bool has_finished = !attempt_.life.was_cut_short() && attempt_.failures.empty();
@@ -581,7 +583,7 @@ void GroupSupervisor::on_failure() {
     attempt_.sequel.run_end = {.reason = fmt::format("{}; {}. All ranks' output: teson logs {}",
                                                      cause, why, run_.paths.dir.string())};
   };
-  // It may have been writing the result, and nobody is left to heal it.
+  // The failed group may have been writing the result, and no peer is left to heal it.
   if (!job_.completed.empty() && progress().count() > 0)
     return give_up("another group has finished");
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))

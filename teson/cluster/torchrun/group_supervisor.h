@@ -22,20 +22,21 @@
 
 namespace teson::cluster::torchrun {
 
-/// Leads each life of one replica group, an attempt, through the phases of its Lifecycle. It passes
-/// the nodes' reports to Resumption, Stalls and RestartPolicy, and carries out their decisions.
+/// Supervises one replica group: leads each attempt (one start of all ranks) through the phases of
+/// its Lifecycle. Passes the nodes' reports to Resumption, Stalls and RestartPolicy, and carries
+/// out their decisions.
 class GroupSupervisor {
  public:
   GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
 
-  /// From a node of the group's present life.
+  /// Handles a message from a node of the current attempt.
   void on_message(int node, JsonFields& message);
   void tick(bool polls);
-  /// To the ranks that handle this signal.
+  /// Forwards the signal to the ranks that have a handler for it.
   void pass_on(int signal);
-  /// Whether its ranks have been started, and some still run.
+  /// Whether the attempt's ranks have been started, and the attempt is not over yet.
   bool runs() const;
-  /// Whether they have also made a step.
+  /// Whether the group runs and has made a step in this attempt.
   bool has_joined() const { return runs() && progress().count() > 0; }
   std::int64_t step() const { return progress().step(); }
   int world_size() const { return progress().world_size(); }
@@ -54,28 +55,28 @@ class GroupSupervisor {
     int nodes_ended = 0;
     int nodes_settled = 0;
 
-    int processes = 0;             ///< that the nodes launch
-    std::map<int, int> node_of{};  ///< by rank, for those that have joined
-    bool has_hooks = false;        ///< some Python has loaded them
-    bool is_in_stage = false;      ///< in a framework's training loop that we make resume
-    bool has_own_timeout = false;  ///< the script has chosen one for its collectives
+    int processes = 0;             ///< the number of processes that all nodes launch
+    std::map<int, int> node_of{};  ///< the node of each rank that has joined
+    bool has_hooks = false;        ///< a Python process has loaded Tesón's hooks
+    bool is_in_stage = false;      ///< in a framework's training loop that Tesón resumes
+    bool has_own_timeout = false;  ///< the script has set a timeout for its collectives
     std::deque<std::pair<Instant, Write>> waiting_writes{};
     SaveRequests save_requests{};
     std::optional<std::size_t> saves_before_leaving{};
     std::int64_t step_before_leaving = 0;
     bool has_eviction_notice = false;
-    bool was_signalled = false;  ///< a handler of the script has got a signal from us
+    bool was_signalled = false;  ///< a handler of the script has got a forwarded signal
     Stalls stalls{};
     std::map<int, std::string> stacks{};
 
     std::vector<RankFailure> failures{};
     Instant failed_at{};                   ///< when the first of the failures was reported
-    std::set<int> idle_nodes{};            ///< that have said so since the last poll
+    std::set<int> idle_nodes{};            ///< the nodes that reported `idle` since the last poll
     std::optional<int> first_returned{};   ///< the first rank whose script has ended by itself
-    std::set<int> nodes_with_survivors{};  ///< of SIGKILL
-    bool may_be_slow = false;              ///< it was ended for a hang, by a limit that we chose
+    std::set<int> nodes_with_survivors{};  ///< the nodes where a rank has survived SIGKILL
+    bool may_be_slow = false;              ///< a hang limit that Tesón chose has ended the attempt
     bool has_clean_exits = true;
-    std::optional<RankFailure> first_failure{};  ///< once all nodes have ended
+    std::optional<RankFailure> first_failure{};  ///< the root cause, once all nodes have ended
   };
 
   Progress& progress() { return resumption_.progress(); }
@@ -107,21 +108,23 @@ class GroupSupervisor {
   void poll();
   Duration cost_of_restart() const;
   bool can_test_hosts() const;
-  /// After a failure that any host could have caused.
+  /// After a failure that any host could have caused: a node whose host has failed a health check
+  /// and can be replaced by a spare.
   std::optional<int> node_named_by_health_check() const;
   bool needs_host_tests() const;
   RestartTimer::Phase restart_phase() const;
   /// After a failure: ends the other ranks, and kills them as soon as none does any work.
   void hasten_teardown();
   void on_step(bool is_first, double seconds);
-  /// Kills the ranks if the sequel is set, since a handler of SIGTERM might save a wrong state.
+  /// If `sequel` is set, ends the attempt with SIGKILL, since a handler of SIGTERM might save a
+  /// wrong state.
   void end_with(Sequel sequel);
   void refuse(std::string reason) { end_with({.run_end = {{.reason = std::move(reason)}}}); }
   void terminate(int signal = SIGTERM);
   void on_ranks_end();
   void decide();
   RankFailure first_failure() const;
-  /// Whether a GPU or a link of any host could have caused it.
+  /// Whether a GPU or a link of any host could have caused the first failure.
   bool has_hidden_cause() const;
   void report_survivors();
   /// Records the first failure, and returns its description.
@@ -141,9 +144,9 @@ class GroupSupervisor {
   Snapshots& snapshots_ = resumption_.snapshots();
   const std::string kept_ = std::filesystem::weakly_canonical(run_.paths.dir) / "kept";
   Attempt attempt_;
-  std::optional<Diagnosis> diagnosis_;  ///< under way
+  std::optional<Diagnosis> diagnosis_;  ///< set while the hosts are tested
   int attempts_ = 0;
-  int size_ = run_.config.cluster.shards;  ///< the nodes of the last attempt
+  int size_ = run_.config.cluster.shards;  ///< the last attempt's number of nodes
   std::int64_t furthest_step_ = 0;
   RestartPolicy restart_policy_{number("max-restarts")};
   std::vector<std::string> last_choice_;

@@ -14,16 +14,17 @@
 
 namespace teson::cluster::torchrun {
 
-/// Digests of samples. A rank mixes its number into them, so those of a job are the sums over its
-/// ranks. 0: there was nothing to sample.
+/// Digests of sampled elements of the weights and of the optimizer state. Each rank mixes its
+/// number into its digests, and a job's digests are the sums over its ranks. 0: there was nothing
+/// to sample.
 struct State {
   std::uint64_t weights = 0;
   std::uint64_t optimizer = 0;
   bool operator==(const State&) const = default;
 };
 
-/// One optimizer step, of a rank or of all. A script may change its weights between two steps, so
-/// both ends count.
+/// Identifies one optimizer step, of one rank or of all ranks. A script may change its weights
+/// between two steps, so the state is recorded both before and after the step.
 struct Fingerprint {
   std::int64_t step = 0;
   State before{}, after{};
@@ -36,65 +37,69 @@ struct Fingerprint {
   static Fingerprint read(JsonFields& fields);
 };
 
-/// What the ranks wrote after one step.
+/// The files that the ranks wrote after one step: a checkpoint, or exported weights.
 struct Save {
   /// What the script had exported, as with state_dict().
   enum class Content : std::uint8_t { unknown, weights, state };
 
   std::int64_t step = 0;
-  int stage = 0;                  ///< which call of Trainer.train or Trainer.fit it belongs to
-  int rank = 0;                   ///< the first that began; the others may never report this step
-  State state{};                  ///< of that rank
-  std::set<std::string> paths{};  ///< the first few
+  int stage = 0;  ///< the call of Trainer.train or Trainer.fit that saved
+  int rank = 0;   ///< the first rank to write; other ranks may never report this step
+  State state{};  ///< the state of `rank`
+  std::set<std::string> paths{};  ///< the first few paths written
   bool is_complete = false;
   bool is_written = false;  ///< no known writer is at work, but more files may follow
   Content content = Content::state;
   std::string name{};             ///< a path that holds weights
-  bool is_in_background = false;  ///< another thread, process or native library wrote it
+  bool is_in_background = false;  ///< written by another thread, process or native library
 
   static Save read(JsonFields& fields);
 };
 
-/// See snapshots.h.
+/// The record of a snapshot; see snapshots.h.
 struct Snapshot {
-  std::string path{};  ///< empty: there is none
+  std::string path{};  ///< empty if there is no snapshot
   std::int64_t step = 0;
   int stage = 0;
-  int processes = 0;  ///< that the nodes had launched
+  int processes = 0;  ///< the number of processes that the nodes had launched
 };
 
-/// What a later session must know besides.
+/// What a later session must know about the run, besides its steps and saves.
 struct Notes {
   std::int64_t began_ns = 0;      ///< the run's start on the wall clock; older files are foreign
-  bool has_unseen_steps = false;  ///< or may have
+  bool has_unseen_steps = false;  ///< the script may have made steps that the hooks did not see
   // Labels of kept files:
-  std::string unchecked{};                ///< of an attempt without a verdict
-  std::vector<std::string> unfinished{};  ///< of saves that are not complete, oldest first
+  std::string unchecked{};                ///< the label of an attempt without a verdict
+  std::vector<std::string> unfinished{};  ///< the labels of incomplete saves, oldest first
 
   Snapshot snapshot{};
-  /// Of the latest ones, complete or not. Any may be left if a node or the controller has died.
+  /// The paths of the latest snapshots, complete or not. Any of these folders may be left over if a
+  /// node or the controller has died.
   std::vector<std::string> snapshot_paths{};
 
   /// The script has succeeded, and has made no step since. Unset in the records of release 0.4.
   std::optional<bool> is_completed{};
-  std::int64_t first_completed_step = 0;  ///< only a chain of batch jobs gets beyond it
-  bool has_resumed = false;               ///< some restart was right
-  int hang_limit_seconds = 0;             ///< as HangLimit has learned it
-  std::string earlier_run{};  ///< the label of kept files of the run that this one has replaced
+  /// The step at which the script first succeeded. Only a chain of batch jobs gets further.
+  std::int64_t first_completed_step = 0;
+  bool has_resumed = false;    ///< some restart has resumed correctly
+  int hang_limit_seconds = 0;  ///< the `step_limit` that HangLimit has learned
+  std::string earlier_run{};   ///< the label of kept files of the run that this one has replaced
 };
 
 nlohmann::ordered_json as_json(const Fingerprint& print);
 nlohmann::ordered_json as_json(const Save& save, std::size_t index);
 nlohmann::ordered_json as_json(const Notes& notes);
 
-/// All steps and saves of a run in the order of time, repeated ones too. It touches no file.
+/// All steps and saves of a run in chronological order, including repeated ones. Does no I/O.
 struct History {
-  /// A forgotten scheduler shows only in the second repeated step.
+  /// How many repeated steps are compared after a resume. A learning rate scheduler that was not
+  /// restored shows only in the second repeated step.
   static constexpr std::size_t steps_compared = 3;
 
   std::vector<Fingerprint> steps;
   std::vector<Save> saves;
-  std::map<std::int64_t, Samples> samples{};  ///< of step 0, and of the latest steps that have any
+  /// By step: the samples of step 0, and of the latest steps that have any.
+  std::map<std::int64_t, Samples> samples{};
   Notes notes{};
   std::map<std::string, std::string> inputs{};  ///< digests, by name; see Repetition
 

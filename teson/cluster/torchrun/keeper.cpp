@@ -39,8 +39,8 @@ struct Relay {
   std::optional<job::WorkerOrder> order;
   std::optional<actor::ActorRef<NodeObserver>> observer;
   bool is_stopping = false;
-  pid_t node = 0;                        // set once it has spoken, and so handles SIGQUIT
-  std::optional<nlohmann::json> stacks;  // its answer to that signal
+  pid_t node = 0;                        // set once the node has spoken, and so handles SIGQUIT
+  std::optional<nlohmann::json> stacks;  // the node's answer to SIGQUIT
 
   void set(auto& field, const auto& value) {
     const std::lock_guard lock(mutex);

@@ -175,8 +175,8 @@ Landing Locator::mismatch(std::int64_t step, const Comparison& comparison) const
   return match(step, comparison);
 }
 
-// A stop helps only if that state was saved. And unless the job went on from there, a new stage
-// with a new optimizer may have been due.
+// Stopping the script helps only if the optimizer state was saved. And unless the job went on from
+// `step`, a new stage with a new optimizer may have been due.
 Landing Locator::without_optimizer(std::int64_t step) const {
   const bool was_saved = std::ranges::any_of(history_.saves, [&](const Save& save) {
     return save.step == step && save.content == Save::Content::state;
@@ -208,7 +208,7 @@ Landing Locator::from_the_start() const {
           .is_unknown = loaded_.optimizer != 0 && loaded_ != steps_.front().before};
 }
 
-// A rank may have saved after a step that a dead one never reported.
+// A rank may have saved after a step that a dead rank never reported.
 Landing Locator::by_saving_rank() const {
   for (auto save = history_.saves.rbegin(); save != history_.saves.rend(); ++save) {
     if (!ranks_.contains(save->rank) || ranks_.at(save->rank).before != save->state) continue;

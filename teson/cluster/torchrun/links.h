@@ -11,7 +11,7 @@
 // These actors carry the lines of messages.h.
 namespace teson::cluster::torchrun {
 
-/// In the controller.
+/// Receives the nodes' reports in the controller.
 class NodeObserver {
  public:
   virtual ~NodeObserver() = default;
@@ -20,7 +20,7 @@ class NodeObserver {
   using endpoints = actor::Endpoints<&NodeObserver::heard>;
 };
 
-/// In the keeper of each node.
+/// Receives the controller's orders in the keeper of each node.
 class NodeLink {
  public:
   virtual ~NodeLink() = default;
@@ -29,7 +29,8 @@ class NodeLink {
   using arguments = std::tuple<actor::ActorRef<NodeObserver>>;
 };
 
-/// In host agents. One that stands in for a node's torchrun exits with the job's status.
+/// Receives the job's exit status in each host agent. An agent that stands in for a node's torchrun
+/// exits with that status.
 class JobEnd {
  public:
   explicit JobEnd(std::atomic<int>& status) : status_(status) {}

@@ -11,14 +11,14 @@
 // which declares the other fields and their types. A node refuses an order with other fields.
 namespace teson::cluster::torchrun {
 
-/// From a node, in the order of an attempt.
+/// A report from a node to the controller, listed in the order of an attempt.
 enum class NodeReport : std::uint8_t {
   hello,
   ready,        ///< answers `prepare`
   surveyed,     ///< answers `survey`
-  hooked,       ///< a Python has loaded our hooks
+  hooked,       ///< a Python process has loaded Tesón's hooks
   output,       ///< what the ranks print
-  notice,       ///< a warning, of which each text is shown once
+  notice,       ///< a warning; each distinct text is shown once
   refused,      ///< the job cannot run on this node
   input,        ///< the digest of something on which the result depends
   compared,     ///< a framework's settings differ from those of the earlier session
@@ -35,9 +35,10 @@ enum class NodeReport : std::uint8_t {
   settled,      ///< answers the last `settle`
 };
 
-/// About a rank, so each has a field "rank". A "step" counts from the start of the rank's process.
+/// A report about one rank, named by the field "rank". The field "step" counts from the start of
+/// the rank's process.
 enum class RankReport : std::uint8_t {
-  joined,       ///< a process is this rank
+  joined,       ///< a process has identified itself as this rank
   returned,     ///< its script has ended without an exception
   left,         ///< the process has ended
   step,         ///< read by Fingerprint::read
@@ -46,13 +47,13 @@ enum class RankReport : std::uint8_t {
   written,      ///< a known writer is done, or a path is known to hold the weights
   moved,        ///< the rank renames or deletes a path
   saved,        ///< its framework has finished a checkpoint
-  can_save,     ///< it saves on request; by_script: through teson.should_save()
-  cannot_save,  ///< its framework no longer does
+  can_save,     ///< the rank saves on request; by_script: through teson.should_save()
+  cannot_save,  ///< the rank's framework no longer saves on request
   held,         ///< answers `hold`
   collectives,  ///< read by Collectives::read: answers `poll`
   blocked,      ///< the rank does not answer `poll`, and neither computes nor waits for data
   stack,        ///< answers `dump_stacks`
-  stage_began,  ///< a training loop that we make resume has been called
+  stage_began,  ///< a training loop that Tesón resumes has been called
   stage_ended,  ///< the loop has returned
 
   snapshot_offered,  ///< after the first step of a stage
@@ -63,7 +64,7 @@ enum class RankReport : std::uint8_t {
   snapshots_removed,  ///< to make room for the script's own save
 };
 
-/// To a node. Those from `verdict` on go to its ranks.
+/// An order from the controller to a node. The orders from `verdict` on go to the node's ranks.
 enum class Order : std::uint8_t {
   prepare,      ///< put files back, and reserve a port
   survey,       ///< to the first node: look for checkpoints, and for inputs that have changed
@@ -75,7 +76,7 @@ enum class Order : std::uint8_t {
   test,         ///< test the link to another node
   end_tests,
   settle,     ///< put back or discard kept files, and remove snapshots
-  verdict,    ///< on the resume
+  verdict,    ///< the result of the resume check
   may_write,  ///< answers a `write` that waits
   poll,
   hold,     ///< name the next step boundary, and wait there

@@ -20,12 +20,14 @@ struct NodeName {
 };
 
 /// Returns the indices of `nodes` in the order of their node ranks. A node keeps its place in
-/// `before`, or else takes its given rank. The others fill the gaps in the order of their names.
+/// `before`, or else takes its given rank. The remaining nodes fill the gaps, sorted by given rank
+/// and host name.
 std::vector<int> rank_nodes(const std::vector<NodeName>& nodes,
                             const std::vector<NodeName>& before);
 
-/// The nodes of one replica group. A node's number is that of its keeper's shard, which depends on
-/// when its host has joined. The script sees only its node rank.
+/// Sends orders to the nodes of one replica group, and assigns their node ranks. A `node` argument
+/// is the shard index of the node's keeper, which depends on when the host joined. The script sees
+/// only the node rank.
 class Nodes {
  public:
   Nodes(SharedJob& job, int replica) : job_(job), replica_(replica) {}
@@ -40,9 +42,9 @@ class Nodes {
   void begin_attempt() { ready_before_ = std::exchange(ready_, {}); }
   /// How many processes the node launched in the last attempt, or 0 if its host is new.
   int processes_before(int node) const;
-  /// Returns whether all are ready, and then ranks them.
+  /// Returns whether all nodes are ready, and if so assigns their node ranks.
   bool on_ready(int node, JsonFields& message);
-  /// That the nodes launch in all.
+  /// The total number of processes that the nodes launch.
   int processes() const;
   /// Sends each node the order `start`, with its place and its command added to `fields`.
   void start(nlohmann::ordered_json fields);
@@ -54,7 +56,7 @@ class Nodes {
     std::string address;
     int port = 0;
     int rank = 0;
-    std::vector<std::string> command{};  ///< of its launcher, if it has one
+    std::vector<std::string> command{};  ///< the command of the node's launcher, if any
   };
   std::vector<std::string> command_of(const Ready& ready) const;
   void send(int node, const std::string& line) const;
@@ -65,7 +67,7 @@ class Nodes {
   std::map<int, Ready> ready_before_;
   std::map<int, std::vector<std::string>> commands_;  ///< by --node-rank
   std::vector<int> order_;                            ///< the nodes by their node ranks
-  std::vector<NodeName> ranked_;                      ///< at the last start
+  std::vector<NodeName> ranked_;                      ///< the nodes in rank order at the last start
 };
 
 }  // namespace teson::cluster::torchrun

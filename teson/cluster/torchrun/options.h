@@ -16,8 +16,8 @@ struct Option {
   const char* name;
   const char* fallback;
   const char* pattern;   ///< a POSIX regular expression for its values; null for a flag
-  const char* expected;  ///< the same in words
-  const char* help;      ///< empty: it is accepted for torchrun's sake, and has no effect
+  const char* expected;  ///< the valid values in words, for error messages
+  const char* help;      ///< empty: the option has no effect, and exists for compatibility
 
   Result<void> check(const std::string& value) const;
 };
@@ -31,7 +31,7 @@ inline bool uses_torchft(const job::Config& config) {
   return !option(config, "replicas").empty();
 }
 
-/// As HangLimit takes it.
+/// The value of --hang-timeout, as HangLimit's constructor takes it.
 std::optional<Duration> hang_timeout(const job::Config& config);
 
 }  // namespace teson::cluster::torchrun

@@ -9,26 +9,27 @@
 
 #include "teson/cluster/torchrun/stalls.h"
 
-// What the earlier attempts of a job tell about how long a wait may be. Pure.
+// Limits for hangs and slowdowns, learned from a job's earlier steps and attempts. Pure.
 namespace teson::cluster::torchrun {
 
-/// Decides when a stall ends an attempt. Where the limit is our own guess, the next attempt gets a
-/// longer one, so that what is only slow finishes.
+/// Decides when a stall counts as a hang and ends the attempt. If the limit was Tesón's own guess,
+/// the next attempt gets a longer limit, so that a job that is only slow still finishes.
 class HangLimit {
  public:
   enum class Hang : std::uint8_t { none, by_option, at_start, within_step };
 
-  /// `given`: --hang-timeout, of which zero means never. Unset: only within a step.
-  /// `learned`: the `step_limit` of an earlier session.
+  /// `given`: --hang-timeout; zero disables the limit. If unset, only a stall within a step is a
+  /// hang. `learned`: the `step_limit` of an earlier session.
   explicit HangLimit(std::optional<Duration> given, Duration learned = {})
       : given_(given), step_limit_(std::max<Duration>(learned, std::chrono::minutes(2))) {}
 
   Duration step_limit() const { return step_limit_; }
 
   void on_first_step(Duration since_start, double step_seconds);
-  /// For a restart that has yet to make a step, and may be loading or compiling.
+  /// Checks for a hang in a restart that has yet to make a step, and may be loading or compiling.
   Hang judge_start(const Stalls& stalls);
-  /// `at_stake`: what a wrong guess would cost, and so the least that it waits.
+  /// Checks for a hang after the attempt's first step. `at_stake`: the time that a needless restart
+  /// would cost. Without --hang-timeout, a shorter stall is never a hang.
   Hang judge_training(const Stalls& stalls, std::int64_t furthest_step, Duration at_stake = {});
 
  private:
@@ -38,13 +39,15 @@ class HangLimit {
   std::optional<Duration> start_limit_;
   Duration step_limit_;
   std::int64_t step_ = 0;
-  int factor_ = 1;  ///< of that limit, until the job gets past that step
+  /// Multiplies `step_limit_`. Doubles with each hang, until the job gets past `step_`.
+  int factor_ = 1;
 };
 
-/// Notices that steps take 1.5 times as long as they did, and stay so.
+/// Detects a lasting slowdown: a median step time of more than 1.5 times the usual one.
 class Slowdown {
  public:
-  /// Returns by how much, once for each slowdown. Each further one must last longer to count.
+  /// Returns the slowdown factor, once per slowdown. Each further slowdown must last twice as long
+  /// to count.
   std::optional<double> on_step(double seconds);
 
  private:

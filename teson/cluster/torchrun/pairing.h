@@ -6,24 +6,24 @@
 
 namespace teson::cluster::torchrun {
 
-/// Finds the nodes whose links are bad, in rounds of tests between two nodes each. A failed test
-/// does not tell which of the two is at fault, so both are paired again with nodes that have
-/// passed. Rates are in bytes per second, and 0 for a failure. Pure.
+/// Finds the nodes with bad links, in rounds of pairwise tests. A failed test does not tell which
+/// node is at fault, so both nodes are paired again with nodes that have passed. Rates are in bytes
+/// per second, and 0 for a failure. Pure.
 class Pairing {
  public:
   using Pair = std::pair<int, int>;
 
   void add(int node) { rates_[node]; }
-  /// A node is in at most one of these pairs. Empty: there is nothing more to learn.
+  /// Returns the pairs to test next, with each node in at most one pair. Empty: the tests are over.
   std::vector<Pair> next_round();
   void measured(Pair pair, double rate);
 
   double best(int node) const;
   /// The median of the best rates of the nodes that have completed a test.
   double typical() const { return typical_; }
-  /// Whether it has reached a good part of that.
+  /// Whether the node's best rate exceeds LinkSurvey::slow_fraction of the typical rate.
   bool has_passed(int node) const;
-  /// Whether it has never passed, although two of its partners have with others.
+  /// Whether the node has not passed, although at least two of its partners have.
   bool is_bad(int node) const;
 
  private:

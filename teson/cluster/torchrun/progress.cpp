@@ -13,7 +13,8 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-// If some ranks have no optimizer, no step is ever complete, and the others' must complete a save.
+// If some ranks have no optimizer, no step is ever complete. A save then counts as over once a rank
+// with an optimizer is more than this many steps past the save.
 constexpr std::int64_t steps_ahead_max = 4;
 constexpr std::size_t incomplete_steps_max = 4096;
 constexpr Duration verdict_wait_max = std::chrono::minutes(2);
@@ -47,7 +48,7 @@ void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
   } else if (kind == RankReport::step) {
     on_step(rank, count, message);
   } else if (kind == RankReport::sample && message.flag("is_of_snapshot")) {
-    // These are too many to store. A later session has the fingerprints to go by.
+    // Samples of snapshots are too many to store on disk. A later session uses the fingerprints.
     if (Sample sample = Sample::read(message); message.check())
       history_.add(step_of(message), std::move(sample));
   } else if (kind == RankReport::sample) {
@@ -150,7 +151,7 @@ void Progress::accept(const Landing& landing) {
   base_ = landing.step - check_.steps_before();
   repeated_ = landing.repeated;
   const bool is_new_run = history_.steps.empty();
-  // A group that joins others holds them up until its verdict, so they are not ahead of it.
+  // A group that joins its peers holds them up until its verdict, so the peers are not ahead.
   if (!is_new_run && (!has_peers() || landing.step + 1 < history_.steps.back().step))
     announce(landing, held_.front());
   for (const Step& step : std::exchange(held_, {}))
@@ -166,7 +167,7 @@ void Progress::commit(Step step) {
   const bool undoes = first_ && job_.saved.empty() && print.before == first_->before &&
                       print.before != steps.back().after;
   if (undoes) base_ = first_->step - step.count;
-  if (step.torchft_step) base_ = *step.torchft_step - step.count;  // it may be healed at any time
+  if (step.torchft_step) base_ = *step.torchft_step - step.count;  // torchft may heal at any step
   print.step = *base_ + step.count;
   const bool restarts_job = undoes || (!first_ && (!has_peers() || print.step < steps.back().step));
   if (restarts_job) {
@@ -202,7 +203,7 @@ void Progress::report(const Step& step, Instant began) {
   job_.usual_step_seconds = std::min(step.seconds, std::exchange(last_step_seconds_, step.seconds));
   job_.has_diverged = print.has_diverged;
   // A fused optimizer is called even if the scaler skips its update.
-  const bool has_scaler = step.scale != 1 || steps_without_change_ > 0;  // it may shrink past 1
+  const bool has_scaler = step.scale != 1 || steps_without_change_ > 0;  // the scale may pass 1
   const bool is_skipped =
       has_scaler && print.after.weights != 0 && print.before.weights == print.after.weights;
   steps_without_change_ = is_skipped ? steps_without_change_ + 1 : 0;

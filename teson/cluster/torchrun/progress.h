@@ -14,7 +14,8 @@
 namespace teson::cluster::torchrun {
 
 /// Turns the reports of one attempt's ranks into the job's steps and checkpoints. After a restart,
-/// it holds the steps back until their landing is accepted, since only that gives their numbers.
+/// steps are held back until the verdict (the result of the resume check), since only the accepted
+/// Landing gives their step numbers.
 class Progress {
  public:
   /// `expects_older`: as for ResumeCheck.
@@ -22,10 +23,11 @@ class Progress {
 
   void set_world_size(int world_size) { world_size_ = world_size; }
   int world_size() const { return world_size_; }
-  /// It takes joined, step, sample, written, moved and saved, and ignores the others.
+  /// Handles the reports joined, step, sample, written, moved and saved, and ignores other kinds.
   void on_report(int rank, RankReport kind, JsonFields& message);
   void on_write(Write write);
-  /// An input goes on record with the first step, since until then the result is the earlier one.
+  /// Records an input's digest, but not before the attempt's first step: until then, the run's
+  /// result still comes from the earlier inputs.
   void on_input(const std::string& name, const std::string& digest);
   /// All ranks have exited by themselves, so what they wrote is complete.
   void on_clean_exit(OpenSaves::Exit exit) { saves_.complete(count_, world_size_, exit); }
@@ -33,7 +35,7 @@ class Progress {
   OpenSaves& saves() { return saves_; }
 
   bool awaits_verdict() const { return !base_; }
-  /// Whether there are steps to judge, which the next four need.
+  /// Whether any steps are held back for the verdict. The next four methods require such steps.
   bool can_judge() const { return !held_.empty(); }
   bool is_verdict_due() const;
   bool is_verdict_due_before(const Write& write) const {
@@ -56,7 +58,7 @@ class Progress {
   std::int64_t step() const { return base_ ? *base_ + count_ : 0; }
   /// The job's step for the fields "rank" and "step", once the verdict is in.
   std::int64_t step_of(JsonFields& message) const;
-  /// The class of the optimizer that makes them; empty for a hand-written one.
+  /// The class name of the script's optimizer; empty for a hand-written optimizer.
   const std::string& optimizer() const { return optimizer_; }
   bool is_comparing() const { return awaits_verdict() || !repeated_.empty(); }
   /// What has differed in the repeated steps.
@@ -74,7 +76,7 @@ class Progress {
     Instant began() const;
   };
 
-  /// Whether only its first save can tell if a repeated command is other work.
+  /// Whether only the script's first save can tell if a repeated command is another experiment.
   bool awaits_output_folder() const;
   void on_step(int rank, std::int64_t count, JsonFields& message);
   void on_sample(std::int64_t count, Sample sample);
@@ -92,12 +94,12 @@ class Progress {
   std::map<int, std::int64_t> offsets_;  ///< the count at which each rank's process joined
   std::map<std::int64_t, std::map<int, Fingerprint>> reported_;
   std::int64_t count_ = 0;
-  std::optional<std::int64_t> base_;  ///< the job's step less the count
+  std::optional<std::int64_t> base_;  ///< the job's step minus `count_`; unset before the verdict
   ResumeCheck check_;
   std::vector<Step> held_;
   std::multimap<std::int64_t, Sample> held_samples_;
   std::map<std::string, std::string> held_inputs_;
-  std::optional<Fingerprint> first_;  ///< that was committed
+  std::optional<Fingerprint> first_;  ///< the first step that this attempt has committed
   double last_step_seconds_ = 0;
   int steps_without_change_ = 0;
   OpenSaves saves_{job_};

@@ -10,7 +10,7 @@
 
 namespace teson::cluster::torchrun {
 
-/// This launcher's part in a job that has one on each node, as under srun or Kubeflow.
+/// This launcher's role in a job with one launcher per node, as under srun or Kubeflow.
 struct Rendezvous {
   net::Address address;  ///< of the controller
   std::string endpoint;  ///< as the options give it, and for c10d also --rdzv-id
@@ -18,7 +18,8 @@ struct Rendezvous {
   Fd claim{};  ///< keeps other launchers on this machine from becoming the controller
 };
 
-/// Follows torchrun's rules for who hosts the rendezvous. Nothing: the options name none.
+/// Follows torchrun's rules for who hosts the rendezvous. Returns nullopt if the options name no
+/// rendezvous.
 Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config);
 
 /// Sets TESON_LAUNCHER to this launcher's own command and options, which may differ from the

@@ -7,9 +7,9 @@
 
 namespace teson::cluster::torchrun {
 
-/// The user has repeated a command whose run has made steps before. That may be a requeue, or
-/// another experiment whose settings are not on the command line. This decides which, by the table
-/// in docs/guides/torchrun_runs.md. Pure.
+/// Decides whether a repeated command continues its earlier run, as after a requeue, or is another
+/// experiment whose settings are not on the command line. Follows the table in
+/// docs/guides/torchrun_runs.md. Pure.
 struct Repetition {
   /// How the script has begun this time.
   struct Start {
@@ -21,8 +21,8 @@ struct Repetition {
   bool was_completed = false;
   /// The files, variables and settings that differ (python/teson/torchrun/node/inputs.py).
   std::vector<std::string> changes{};
-  bool has_lost_checkpoints = false;  ///< none of the recorded ones exists any more
-  bool has_lost_files = false;        ///< the script has changed some that cannot be put back
+  bool has_lost_checkpoints = false;  ///< no recorded checkpoint exists any more
+  bool has_lost_files = false;        ///< the script has changed files that cannot be restored
 
   /// Whether a completed run's inputs have changed, so that its result is not the one asked for.
   bool is_outdated() const { return was_completed && !changes.empty(); }

@@ -8,29 +8,32 @@
 
 namespace teson::cluster::torchrun {
 
-/// Follows a restarted script until a verdict is due. The script may first warm up or repeat a
-/// stage, so whenever its state jumps, it may have loaded its checkpoint. A `count` is a number of
-/// steps in this attempt. It reads no clock.
+/// Tracks the resume point (Landing) of a restarted script until a verdict is due. The script may
+/// first warm up or repeat a stage, so any jump in its state may be the load of its checkpoint. A
+/// `count` is a number of steps in this attempt. Reads no clock.
 class ResumeCheck {
  public:
-  /// `expects_older`: we have passed over the newest checkpoint ourselves.
+  /// `expects_older`: Tesón itself has fallen back from the newest checkpoint.
   ResumeCheck(const History& history, bool expects_older)
       : history_(history), expects_older_(expects_older) {}
 
   void on_sample(std::int64_t count, Sample sample);
   void on_step(std::int64_t count, const std::map<int, Fingerprint>& ranks);
 
-  // The others need a step.
+  // The methods below require at least one call of `on_step`.
 
-  /// The verdict, if it were due now, and the steps that the attempt made before it landed there.
+  /// The resume point as known so far, and the number of steps that the attempt made before
+  /// reaching that point.
   Landing landing() const;
   std::int64_t steps_before() const { return steps_before_; }
   /// Whether waiting could not change the verdict.
   bool is_settled() const;
-  /// Whether the newest checkpoint belongs to a later stage, which may load it only then.
+  /// Whether the script repeats an earlier stage, and so may load the newest checkpoint only when
+  /// it reaches that checkpoint's stage.
   bool repeats_stage() const;
   bool starts_over() const { return landing_.step == 0; }
-  /// `needs_paths`: the verdict depends on where the script saves.
+  /// Whether the verdict must come before `write` may proceed. `needs_paths`: the verdict depends
+  /// on where the script saves.
   bool is_due_before(const Write& write, bool needs_paths = false) const;
 
  private:

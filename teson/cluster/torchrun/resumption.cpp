@@ -26,8 +26,8 @@ nlohmann::ordered_json Resumption::on_surveyed(JsonFields& message) {
     repetition->changes = message.texts("changes");
     repetition->has_lost_checkpoints = message.flag("has_lost_checkpoints");
     if (repetition->has_lost_checkpoints) snapshots_.drop();
-    // Each job of a chain also completes. Only its script can tell whether work is left, so that
-    // gets the checkpoint first. A run of release 0.4 has no such step on record.
+    // Each batch job of a chain also completes. Only the script can tell whether work is left, so
+    // the script gets the checkpoint first. Records of release 0.4 lack `first_completed_step`.
     const bool may_be_chain = history_.steps.back().step > history_.notes.first_completed_step;
     if (!choice_.words.empty() && repetition->is_outdated() && !may_be_chain) {
       begin_new_run(repetition->describe_changes());
@@ -61,7 +61,7 @@ void Resumption::on_compared(JsonFields& message) {
 bool Resumption::is_check_due() const {
   if (!progress_->can_judge()) return false;
   if (snapshots_.is_loaded() || progress_->is_verdict_due()) return true;
-  // A script that we have handed a checkpoint may warm up before it loads that.
+  // A script that was handed a checkpoint may warm up before loading the checkpoint.
   return job_.repetition && choice_.paths.empty() &&
          std::cmp_less_equal(progress_->count(), History::steps_compared) &&
          !job_.repetition->reason_for_new_run(history_, progress_->start(), nullptr).empty();
@@ -78,7 +78,8 @@ Sequel Resumption::check(const Save* save, bool is_strict) {
   }
   if (!snapshots_.accepts(landing)) return {.restart = "a snapshot has failed"};
   if (snapshots_.is_loaded()) landing.text += "; from a snapshot";
-  // The others have left torchft's quorum, as to export the result, and so could not heal it.
+  // The other groups have left torchft's quorum, for example to export the result, and so could not
+  // heal this group.
   if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step)
     return {.restart = "it is behind a group that still runs"};
   if (history_.notes.is_completed == true && landing.step == 0) {

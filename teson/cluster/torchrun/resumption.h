@@ -12,16 +12,17 @@
 
 namespace teson::cluster::torchrun {
 
-/// What follows an attempt, unless its ranks simply succeed or fail. The end of the run goes first.
+/// What follows an attempt, unless its ranks simply succeed or fail: a restart or the end of the
+/// run. `run_end` takes precedence.
 struct Sequel {
-  std::string restart{};  ///< the reason for one that does not count against --max-restarts
+  std::string restart{};  ///< the reason for a restart that --max-restarts does not count
   std::optional<job::RunEnd> run_end{};
 
   bool is_set() const { return !restart.empty() || run_end; }
 };
 
-/// Decides what the attempts of one group resume from, and whether each may go on from the state
-/// that its script has loaded.
+/// Decides which checkpoint each attempt of one group resumes from, and whether the attempt may
+/// continue from the state that its script has loaded.
 class Resumption {
  public:
   Resumption(const RunContext& run, JobProgress& job, const Nodes& nodes, int replica)
@@ -48,7 +49,7 @@ class Resumption {
 
   const std::string& label() const { return label_; }
   const Choice& choice() const { return choice_; }
-  /// Of the attempt.
+  /// The progress of the current attempt.
   Progress& progress() { return *progress_; }
   const Progress& progress() const { return *progress_; }
   Fallback& fallback() { return fallback_; }

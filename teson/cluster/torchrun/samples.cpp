@@ -12,7 +12,8 @@ namespace {
 using Likeness = Comparison::Finding;
 
 constexpr std::size_t roundings = 3;
-// Of 62. Unrelated weights differ in half, and in fewer than these once in 30,000 times.
+// The most sign bits, out of 62, in which related weights differ. Unrelated weights differ in half
+// of the bits, and in so few only once in 30,000 times.
 constexpr int related_signs_max = 15;
 
 std::optional<Likeness> equality(const std::vector<std::int64_t>& one,
@@ -66,7 +67,7 @@ struct UnitMatch {
   int distance() const { return static_cast<int>(weights) + static_cast<int>(optimizer); }
 };
 
-// The rank whose known samples stand for this one's, or its own.
+// The rank whose `known` samples to compare with `loaded`: the same rank, or a replica that saved.
 int saver_for(const Sample& loaded, const Samples& known, const Samples& initial) {
   std::set<int> savers;
   for (const Sample& each : known)

@@ -97,7 +97,7 @@ void OpenSaves::complete(std::int64_t steps, int world_size, Exit exit) {
     if (!open.index) release(open.labels);
     return is_complete || !open.index;
   });
-  // Undoing these would damage a later checkpoint.
+  // Undoing these incomplete saves would damage a later checkpoint.
   while (!open_.empty() && (open_.begin()->first < newest_complete_ || exit == Exit::at_end))
     release(open_.extract(open_.begin()).mapped().labels);
   if (exit == Exit::at_end) release(std::exchange(lingering_, {}));

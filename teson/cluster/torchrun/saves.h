@@ -17,20 +17,21 @@ namespace teson::cluster::torchrun {
 
 struct JobProgress;
 
-/// A rank is about to change files.
+/// A rank's report that it is about to change files.
 struct Write {
-  Save save{};             ///< with the paths that it has not reported yet
-  std::string kept{};      ///< the label under which it keeps what it replaces
-  std::string replaces{};  ///< a path that exists, or empty
-  bool begins = false;     ///< a known writer, which will report its end
-  bool waits = false;      ///< for `may_write`
+  Save save{};             ///< holds only the paths that the rank has not reported yet
+  std::string kept{};      ///< the label under which the rank keeps the replaced files
+  std::string replaces{};  ///< an existing path that the write replaces, or empty
+  bool begins = false;     ///< a known writer begins, and will report its end
+  bool waits = false;      ///< the rank waits for the order `may_write`
 
   static Write read(JsonFields& fields);
 };
 
 bool is_within(std::string_view path, std::string_view place);
 
-/// Follows the saves of one attempt until they are complete. A `count` is a number of steps in it.
+/// Tracks the saves of one attempt until they are complete. A `count` is a number of steps in the
+/// attempt.
 class OpenSaves {
  public:
   /// How all ranks have exited by themselves, if they have.
@@ -44,7 +45,7 @@ class OpenSaves {
   void on_moved(const std::string& source, const std::string& target);
   /// A rank's framework has finished its checkpoint.
   void on_saved(std::int64_t count) { ++open_[count].ranks_saved; }
-  /// All ranks have made so many steps.
+  /// Completes the saves that are over, now that all ranks have made `steps` steps.
   void complete(std::int64_t steps, int world_size, Exit exit = Exit::none);
   /// Whether a known writer is at work.
   bool is_writing() const;
@@ -56,7 +57,7 @@ class OpenSaves {
     std::optional<std::size_t> index{};  ///< in History::saves, if it may be a checkpoint
     std::set<std::string> labels{};
     Instant began = now();
-    int writes = 0;  ///< under way
+    int writes = 0;  ///< the number of writes under way
     int ranks_saved = 0;
     bool holds_weights = false;
     bool is_in_background = false;
@@ -69,7 +70,10 @@ class OpenSaves {
   JobProgress& job_;
   std::map<std::int64_t, Open> open_;
   std::int64_t newest_complete_ = 0;
-  std::set<std::string> lingering_;  ///< its labels, if we cannot be sure that it was over
+  /// The labels of the newest complete save, if that save may still have been writing: in the
+  /// background, or when the ranks exited on a signal. The kept files stay until a later save is
+  /// complete or the script ends.
+  std::set<std::string> lingering_;
   bool has_kept_finite_state_ = false;
   std::vector<std::string> obsolete_;
 };

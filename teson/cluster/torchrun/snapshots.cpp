@@ -16,7 +16,7 @@ namespace {
 
 constexpr int snapshot_failures_max = 3;
 constexpr std::size_t snapshot_paths_max = 8;
-// The next snapshot, the script's next checkpoint, and as much again.
+// Room for the next snapshot, the script's next checkpoint, and one more as a margin.
 constexpr double free_checkpoints_min = 3;
 
 void raise_to(double& figure, double value) {
@@ -37,7 +37,7 @@ Snapshots::Snapshots(const RunContext& run, JobProgress& job)
 }
 
 nlohmann::ordered_json Snapshots::begin_attempt(int processes) {
-  end_attempt();  // which a lost node or controller has prevented
+  end_attempt();  // a lost node or controller may have prevented this call
   attempt_ = {};
   processes_ = processes;
   const Snapshot& newest = notes_.snapshot;
@@ -49,7 +49,7 @@ nlohmann::ordered_json Snapshots::begin_attempt(int processes) {
 }
 
 void Snapshots::end_attempt() {
-  // The kernel may have killed a rank for the memory that it took.
+  // The kernel may have killed a rank for the memory that the snapshot took.
   if (attempt_.request && attempt_.request->answers == 0) count_failure("ranks died during them");
   abandon_request();
   drop_if_superseded();
@@ -195,7 +195,8 @@ std::string Snapshots::reason_against(const Progress& progress, double interval)
   if (attempt_.offers < progress.world_size() || attempt_.ended_stage >= attempt_.stage)
     return "they need a Trainer of transformers, or torchtitan with checkpoints";
   if (option_ != "auto") return "";
-  // Until then we know neither that it can save, nor what else it would load from a checkpoint.
+  // Before the script's first checkpoint in this stage, it is unknown whether the script can save,
+  // and what else it would load from a checkpoint.
   const Save* const own = own_checkpoint();
   if (own == nullptr || own->stage != attempt_.stage)
     return "they begin after the script's first checkpoint, or at once with --snapshots SECONDS";

@@ -12,26 +12,27 @@
 
 namespace teson::cluster::torchrun {
 
-/// A rank's answer to a poll.
+/// A rank's answer to a poll: how many collectives it has issued, and whether it is stuck.
 struct Collectives {
   /// Where the rank has stayed since the last poll, without computing or waiting for data.
   enum class Stuck : std::uint8_t {
     no,
     in_step,  ///< after a forward pass for training, which need not lead to an update
-    in_pass,  ///< and it is in a pass or the update, or it waits for one of their collectives
+    in_pass,  ///< as `in_step`, and in a pass or the update, or awaiting their collectives
   };
 
   std::uint64_t total = 0;
-  /// How many it has issued in each process group, if that number stood still for a moment.
+  /// The number of collectives that the rank has issued in each process group, if that number stood
+  /// still for a moment.
   std::map<std::string, std::uint64_t> issued;
   Stuck stuck = Stuck::no;
 
   static Collectives read(JsonFields& fields);
 };
 
-/// Finds the ranks that hold up an attempt: those that are silent, or that lag in some process
-/// group and lead in none. They are only suspects, since a rank that evaluates alone looks the
-/// same. It counts time in ticks, so a controller that was suspended sees no hang.
+/// Finds the ranks that hold up an attempt: ranks that are silent, or that lag in some process
+/// group and lead in none. These ranks are only suspects, since a rank that evaluates alone looks
+/// no different. Time is counted in ticks, so a controller that was suspended sees no hang.
 class Stalls {
  public:
   static constexpr Duration tick_interval = std::chrono::milliseconds(500);  ///< on average
@@ -41,19 +42,21 @@ class Stalls {
   /// The rank does not answer this poll, and its node finds it idle.
   void on_blocked(int rank) { blocked_.insert(rank); }
   void on_exit(int rank);
-  /// Returns whether the next poll is due. They are rarer while all is well, and in large jobs.
+  /// Returns whether the next poll is due. Polls are rarer while all is well, and in large jobs.
   bool tick();
-  /// Ends a poll, and returns a finding if there is a new one. `steps`: made in this attempt.
+  /// Ends a poll, and returns a warning about a new hang or straggler, if any. `steps`: the number
+  /// of steps made in this attempt.
   std::optional<std::string> judge(std::int64_t steps);
 
   /// The time without a step or a collective.
   Duration stalled() const { return idle_ticks_ * tick_interval; }
-  /// The part of it in which all ranks were stuck within a step, and the longest that ended.
+  /// The part of `stalled` in which all ranks were stuck within a step, and the longest such period
+  /// that has ended.
   Duration stuck() const { return stuck_ticks_ * tick_interval; }
   Duration longest_stuck() const { return longest_stuck_; }
-  /// Of the present stall; empty while the job moves.
+  /// The ranks suspected of causing the current stall; empty while the job makes progress.
   const std::set<int>& suspects() const { return suspects_; }
-  /// The same, if it is long enough to explain a failure.
+  /// The suspects if the stall has lasted long enough to explain a failure, and otherwise no ranks.
   std::set<int> lasting_suspects() const;
 
  private:
@@ -77,7 +80,8 @@ class Stalls {
   Duration longest_stuck_{};
   std::set<int> suspects_;
   bool has_reported_ = false;
-  std::map<std::set<int>, int> harmless_ticks_;  ///< of the longest stall that ended, by suspects
+  /// For each set of suspects, the length of its last reported stall that ended.
+  std::map<std::set<int>, int> harmless_ticks_;
   int window_polls_ = 0;
   std::set<std::int64_t> window_steps_;
 };

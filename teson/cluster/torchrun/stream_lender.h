@@ -6,10 +6,12 @@
 namespace teson::cluster::torchrun {
 
 /// Hands this process's standard input, output and error to the nodes on its host, which are its
-/// descendants but do not inherit them. So ranks read the launcher's input, as under torchrun.
+/// descendants but do not inherit the streams. So ranks read the launcher's input, as under
+/// torchrun.
 ///
-/// It sets TESON_STREAMS to the name of an abstract socket, on which each client of the same user
-/// gets the three descriptors (python/teson/torchrun/node/launcher.py). Make it before any thread.
+/// The constructor sets TESON_STREAMS to the name of an abstract socket, on which each client of
+/// the same user gets the three descriptors (python/teson/torchrun/node/launcher.py). Construct the
+/// object before any thread is started.
 class StreamLender {
  public:
   StreamLender();

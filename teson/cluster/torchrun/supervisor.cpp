@@ -15,7 +15,7 @@ namespace teson::cluster::torchrun {
 namespace {
 
 constexpr Duration farewell_max = std::chrono::seconds(2);
-// Waking up for each node's report would cost more than reading it, so those of a large job gather.
+// Waking up for each report costs more than reading it, so a large job's reports are batched.
 constexpr int gathering_ranks_min = 1024;
 constexpr Duration gathering_time = std::chrono::milliseconds(5);
 constexpr int backlog_pieces_max = 128;  // of up to 64 KB
@@ -50,7 +50,8 @@ class Backlog {
 
 using Messages = std::shared_ptr<std::vector<nlohmann::json>>;
 
-// It parses on its own thread. Each keeper awaits its reply, so a full backlog holds up the nodes.
+// Parses the nodes' reports on its own thread. Each keeper awaits a reply, so a full backlog holds
+// up the nodes.
 class Listener final : public NodeObserver {
  public:
   using Handler = std::function<void(std::uint64_t, std::int32_t, const Messages&)>;

@@ -15,7 +15,7 @@ struct Parts;
 
 namespace teson::cluster::torchrun {
 
-/// What the controller hears from its workers in other jobs.
+/// Callbacks that give the controller the reports that, in other kinds of job, its workers send.
 struct Reports {
   std::function<void(std::int64_t step)> loaded;
   std::function<void(const job::EnteredReport&)> entered;
@@ -23,13 +23,13 @@ struct Reports {
   std::function<void(const job::CheckpointReport&)> saved;
 };
 
-/// The controller's part for `teson torchrun` (docs/guides/torchrun.md). To the other parts, the
-/// job is one replica whose shards are nodes, or several with torchft, so they place it, replace
-/// its hosts and restart it. This one has a GroupSupervisor for each, and ends the job. The
-/// controller's thread.
+/// The part of the controller that runs `teson torchrun` (docs/guides/torchrun.md). The
+/// controller's other parts see the job as one replica (several with torchft) whose shards are
+/// nodes; they place the job, replace its hosts and restart it. The Supervisor has a
+/// GroupSupervisor for each replica, and ends the job. Threads: only the controller's.
 class Supervisor {
  public:
-  /// The parts, the workers and the queue outlive it.
+  /// The parts, the workers and the queue must outlive the Supervisor.
   static Result<std::unique_ptr<Supervisor>> open(Parts& parts, MeshWorkers& workers,
                                                   EventQueue& queue, const Reports& reports);
   virtual ~Supervisor() = default;
@@ -37,7 +37,8 @@ class Supervisor {
   virtual void tick() = 0;
   /// When the next tick is due.
   virtual Instant deadline() const = 0;
-  /// SIGUSR1 and SIGUSR2 go to the ranks that handle them, and others to all when they are stopped.
+  /// SIGUSR1 and SIGUSR2 go to the ranks that handle them. Any other signal goes to all ranks when
+  /// the job stops them.
   virtual void on_signal(int signal) = 0;
   /// Tells the launchers on the other nodes how the job has ended.
   virtual void finish() = 0;

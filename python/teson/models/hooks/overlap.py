@@ -22,7 +22,7 @@ def reporting_backward(
     unused = set(indices.values())
     finals = _Finals(gradients, report)
     with ExitStack() as hooks:
-        for node in _nodes_of(loss):
+        for node in nodes_of(loss):
             if isinstance(node, BackwardCFunction) or "CppNode" in node.name():
                 finals.customs_left += 1
                 hooks.enter_context(node.register_prehook(finals.enter_custom))
@@ -74,7 +74,8 @@ class _Finals:
             self._report(index)
 
 
-def _nodes_of(loss: torch.Tensor) -> Iterator[Any]:
+def nodes_of(loss: torch.Tensor) -> Iterator[Any]:
+    """Yields each node of the autograd graph that ends in `loss` once."""
     seen: set[Any] = {None}
     pending: list[Any] = [loss.grad_fn]
     while pending:

@@ -24,6 +24,7 @@ from teson.common.problems import InputError
 from .buckets import Buckets
 from .expert_parallel import HooksDispatcher
 from .gradients import Gradients
+from .overlap import nodes_of
 
 
 @dataclass
@@ -51,19 +52,12 @@ class Marks:
         """Has the backward pass call `reach(stage)` before the first node of each stage."""
         end = torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
         newest: dict[int, tuple[int, Any]] = {}
-        seen = {None, loss.grad_fn}
-        pending = [loss.grad_fn] if loss.grad_fn is not None else []
-        while pending:
-            node = pending.pop()
+        for node in nodes_of(loss):
             number = node._sequence_nr()
             if number < end:  # not an AccumulateGrad, which runs as soon as it is ready
                 stage = self._stages[bisect.bisect_right(self._first_nodes, number) - 1]
                 if stage not in newest or newest[stage][0] < number:
                     newest[stage] = number, node
-            for earlier, _ in node.next_functions:
-                if earlier is not None and earlier not in seen:
-                    seen.add(earlier)
-                    pending.append(earlier)
         for stage, (_, node) in newest.items():
             node.register_prehook(partial(lambda stage, _: reach(stage), stage))
 

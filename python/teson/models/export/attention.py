@@ -41,13 +41,13 @@ def _allowed(mask: torch.Tensor) -> torch.Tensor | None:
 
 def _unrepeated(heads: Value) -> Value | None:
     """Undoes `repeat_kv`: unsqueeze, expand and reshape."""
-    if not heads.is_a(aten.reshape.default) or not heads.args["self"].is_a(aten.expand.default):
+    if not heads.is_a(aten.reshape.default) or not heads.operand.is_a(aten.expand.default):
         return None
-    expanded = heads.args["self"]
-    if not expanded.args["self"].is_a(aten.unsqueeze.default):
+    expanded = heads.operand
+    if not expanded.operand.is_a(aten.unsqueeze.default):
         return None
-    few: Value = expanded.args["self"].args["self"]
-    if expanded.args["self"].args["dim"] != 2 or few.like.dim() != 4 or expanded.like.dim() != 5:
+    few: Value = expanded.operand.operand
+    if expanded.operand.args["dim"] != 2 or few.like.dim() != 4 or expanded.like.dim() != 5:
         return None
     batch, groups, length, size = few.like.shape
     repeats = expanded.like.size(2)
@@ -83,7 +83,7 @@ class CausalAttention:
             return None
         few = _unrepeated(key), _unrepeated(value)
         if few[0] and few[1] and few[0].like.shape == few[1].like.shape:
-            if program.can_repeat(key, value, key.args["self"], value.args["self"]):
+            if program.can_repeat(key, value, key.operand, value.operand):
                 key, value = few
         if key.like.shape != value.like.shape or key.like.size(0) != query.like.size(0):
             return None

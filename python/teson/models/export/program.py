@@ -75,6 +75,11 @@ class Value:
     grad: bool = True
     problem: str = ""  # why it cannot be run, which matters only if something needs it
 
+    @property
+    def operand(self) -> Any:
+        """The first argument of most operators, which ATen's schemas call `self`."""
+        return self.args["self"]
+
     def is_a(self, *ops: Any) -> bool:
         return any(self.op is op for op in ops)
 

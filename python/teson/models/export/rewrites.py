@@ -25,10 +25,10 @@ def mean_square(program: Program, call: Value) -> Value | None:
     """RMSNorm's `x.pow(2).mean(-1, keepdim=True)`, with a backward pass that fuses."""
     if not call.is_a(aten.mean.dim) or not call.args.get("keepdim") or call.args.get("dtype"):
         return None
-    square, dimensions = call.args["self"], list(call.args["dim"] or ())
+    square, dimensions = call.operand, list(call.args["dim"] or ())
     if not square.is_a(aten.pow.Tensor_Scalar) or square.args["exponent"] != 2:
         return None
-    x = square.args["self"]
+    x = square.operand
     if len(dimensions) != 1 or not _is_last(dimensions[0], square):
         return None
     if square.like.dtype != torch.float32 or not program.can_repeat(square):
@@ -42,7 +42,7 @@ def _half_of(part: Value) -> tuple[Value, int] | None:
     """For `x[..., :n / 2]` or `x[..., n / 2:]`, returns x and which half it is."""
     if not part.is_a(aten.slice.Tensor) or part.args.get("step", 1) != 1:
         return None
-    x = part.args["self"]
+    x = part.operand
     if not _is_last(part.args.get("dim", 0), part) or 2 * part.like.size(-1) != x.like.size(-1):
         return None
     start = part.args.get("start") or 0
@@ -51,19 +51,19 @@ def _half_of(part: Value) -> tuple[Value, int] | None:
 
 def rotary(program: Program, call: Value) -> Value | None:
     """`cat(-x[h:], x[:h]) * sin` becomes `roll(x, h) * cat(-sin[:h], sin[h:])`."""
-    if not call.is_a(aten.mul.Tensor) or not call.args["self"].is_a(aten.cat.default):
+    if not call.is_a(aten.mul.Tensor) or not call.operand.is_a(aten.cat.default):
         return None
-    cat, sine = call.args["self"], call.args["other"]
+    cat, sine = call.operand, call.args["other"]
     parts = cat.args["tensors"]
     if len(parts) != 2 or not parts[0].is_a(aten.neg.default) or not isinstance(sine, Value):
         return None
     low = _half_of(parts[1])
-    if low is None or low[1] or _half_of(parts[0].args["self"]) != (low[0], True):
+    if low is None or low[1] or _half_of(parts[0].operand) != (low[0], True):
         return None
     x, half = low[0], parts[1].like.size(-1)
     if not _is_last(cat.args.get("dim", 0), cat) or sine.like.shape[-1:] != (2 * half,):
         return None
-    if not program.can_repeat(cat, *parts, parts[0].args["self"]):
+    if not program.can_repeat(cat, *parts, parts[0].operand):
         return None
     negated = program.call(aten.neg.default, program.call(aten.slice.Tensor, sine, -1, 0, half))
     halves = [negated, program.call(aten.slice.Tensor, sine, -1, half)]
@@ -80,18 +80,18 @@ def _before(value: Any, op: Any, number: float) -> Any:
     if not isinstance(value, Value) or not value.is_a(op) or value.args.get("alpha", 1) != 1:
         return None
     given = value.args.get("other", value.args.get("exponent"))
-    return value.args["self"] if isinstance(given, (int, float)) and given == number else None
+    return value.operand if isinstance(given, (int, float)) and given == number else None
 
 
 def tanh_gelu(program: Program, call: Value) -> Value | None:
     """GPT-2's `0.5 * x * (1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x**3)))` is one operator."""
     mul, add = aten.mul.Tensor, aten.add.Tensor
-    x: Any = _before(call.args["self"], mul, 0.5) if call.is_a(mul) else None
+    x: Any = _before(call.operand, mul, 0.5) if call.is_a(mul) else None
     tanh = x and _before(call.args["other"], add, 1)
     if not tanh or not tanh.is_a(aten.tanh.default) or not x.like.is_floating_point():
         return None
-    inner = _before(tanh.args["self"], mul, math.sqrt(2 / math.pi))
-    if not inner or not inner.is_a(add) or inner.args["self"] is not x or "alpha" in inner.args:
+    inner = _before(tanh.operand, mul, math.sqrt(2 / math.pi))
+    if not inner or not inner.is_a(add) or inner.operand is not x or "alpha" in inner.args:
         return None
     cube = _before(inner.args["other"], mul, 0.044715)
     parts = [*call.needs, tanh, *tanh.needs, inner, inner.args["other"], cube]
@@ -104,7 +104,7 @@ def scaled_projection(program: Program, call: Value) -> Value | None:
     """`linear(x, W) * scale` scales x instead if that is much narrower, as in LoRA or a head."""
     if not call.is_a(aten.mul.Tensor) or not isinstance(call.args["other"], (int, float)):
         return None
-    linear = call.args["self"]
+    linear = call.operand
     if not linear.is_a(aten.linear.default) or linear.args.get("bias") is not None:
         return None
     x, weight = linear.args["input"], linear.args["weight"]
@@ -123,7 +123,7 @@ def cross_entropy(program: Program, call: Value) -> Value | None:
     """
     if not call.is_a(aten.cross_entropy_loss.default) or call.args.get("weight") is not None:
         return None
-    logits, target = call.args["self"], call.args["target"]
+    logits, target = call.operand, call.args["target"]
     reduction = call.args.get("reduction", _MEAN)
     if reduction not in (_MEAN, _SUM) or target.like.is_floating_point():
         return None
@@ -146,10 +146,10 @@ def experts(program: Program, call: Value) -> Value | None:
 
 def expert_counts(program: Program, call: Value) -> Value | None:
     """Traced on a CPU, they count tokens by a float `histc`, which deterministic CUDA refuses."""
-    if not call.is_a(aten.histc.default) or not call.args["self"].is_a(aten.to.dtype):
+    if not call.is_a(aten.histc.default) or not call.operand.is_a(aten.to.dtype):
         return None
-    converted, bins = call.args["self"], call.args.get("bins", 100)
-    experts = converted.args["self"]
+    converted, bins = call.operand, call.args.get("bins", 100)
+    experts = converted.operand
     has_unit_bins = (call.args.get("min", 0), call.args.get("max", 0)) == (0, bins - 1) and bins > 1
     if not has_unit_bins or experts.like.is_floating_point() or not program.can_repeat(converted):
         return None
@@ -161,9 +161,9 @@ def expert_counts(program: Program, call: Value) -> Value | None:
 def additive_mask(program: Program, call: Value) -> Value | None:
     """nn.Transformer fills `zeros_like(mask)` in place. Of a constant mask, that is a constant too,
     and a graph cannot write to those."""
-    if not call.is_a(aten.zeros_like.default) or call.args["self"].sources:
+    if not call.is_a(aten.zeros_like.default) or call.operand.sources:
         return None
-    if call.args["self"].like.dtype != torch.bool or not call.like.is_contiguous():
+    if call.operand.like.dtype != torch.bool or not call.like.is_contiguous():
         return None
     return program.call(aten.zeros.default, list(call.like.shape), dtype=call.like.dtype)
 

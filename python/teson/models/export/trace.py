@@ -174,7 +174,7 @@ class _Converter:
                 replacement.like = call.like
                 return replacement
         self._program.add(call)
-        selects = call.is_a(aten.select.int) and call.args["self"] is self._packed
+        selects = call.is_a(aten.select.int) and call.operand is self._packed
         if selects and (call.args["dim"], call.args["index"]) == (0, 1):
             call.sources = Source.POSITIONS
             self._attention.positions.append(call)

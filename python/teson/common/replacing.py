@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pathlib
 from collections.abc import Iterator
@@ -27,3 +28,9 @@ def replacing(path: pathlib.Path, *, is_shared: bool = False) -> Iterator[Binary
         unfinished.replace(path)
     finally:
         unfinished.unlink(missing_ok=True)
+
+
+def write_json(path: pathlib.Path, value: object, *, is_shared: bool = False) -> None:
+    """Replaces `path` with the JSON of `value`, as `replacing` does."""
+    with replacing(path, is_shared=is_shared) as file:
+        file.write(json.dumps(value).encode())

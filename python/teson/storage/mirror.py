@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from teson.common.problems import InputError, StorageError
-from teson.common.replacing import replacing
+from teson.common.replacing import replacing, write_json
 
 from . import objects
 from .lease import EXPIRE_SECONDS, RENEW_SECONDS, Lease
@@ -45,11 +45,6 @@ def _digest(chunk: bytes) -> str:
     return hashlib.sha256(chunk).hexdigest()[:32]
 
 
-def _replace(path: pathlib.Path, chunks: Any) -> None:
-    with replacing(path, is_shared=True) as file:
-        file.writelines(chunks)
-
-
 def restore(url: str, files: Files, folder: pathlib.Path) -> None:
     def fetch(digest: str) -> bytes:
         place = f"{url}/run/{digest}"
@@ -63,7 +58,8 @@ def restore(url: str, files: Files, folder: pathlib.Path) -> None:
         # Whoever can write to the bucket must not be able to write elsewhere.
         path = pathlib.PurePath("/run", name)
         if ".." not in name and any(path.match(f"/run/{each}") for each in _APPENDED + _REPLACED):
-            _replace(folder / path.relative_to("/run"), map(fetch, digests))
+            with replacing(folder / path.relative_to("/run"), is_shared=True) as file:
+                file.writelines(map(fetch, digests))
 
 
 class Mirror:
@@ -97,7 +93,7 @@ class Mirror:
     def start(self) -> None:
         """The folder is this run's now, and is uploaded from here on."""
         self._identity["sessions"].append(self._lease.token)
-        _replace(self._folder / _IDENTITY, [json.dumps(self._identity).encode()])
+        write_json(self._folder / _IDENTITY, self._identity, is_shared=True)
         self._uploader = threading.Thread(target=self._keep_uploading, daemon=True)
         self._uploader.start()
 
@@ -150,12 +146,12 @@ class Mirror:
         self._identity = {"run": index["run"], "sessions": []}
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "lock").touch()
-        _replace(file, [json.dumps(self._identity).encode()])
+        write_json(file, self._identity, is_shared=True)
         for path in self._local(_APPENDED + _REPLACED):
             path.unlink()
         restore(self._url, self._files, folder)
         self._identity["sessions"].append(index["session"])
-        _replace(file, [json.dumps(self._identity).encode()])
+        write_json(file, self._identity, is_shared=True)
 
     def _local(self, patterns: tuple[str, ...]) -> list[pathlib.Path]:
         return [path for each in patterns for path in self._folder.glob(each) if path.is_file()]

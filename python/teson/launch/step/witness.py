@@ -10,7 +10,7 @@ from typing import Any, Callable
 
 import torch
 
-from teson.common.replacing import replacing
+from teson.common.replacing import write_json
 from teson.launch import Refusal
 from teson.launch.runtime.process import Process, is_deterministic
 from teson.launch.state.values import Digests, digest, from_bytes
@@ -164,8 +164,8 @@ class Witness:
     def _write(self) -> None:
         if self._writes and self._seen:
             witness = dict(format=_FORMAT, arithmetic=self._arithmetic, observations=self._seen)
-            with contextlib.suppress(OSError), replacing(self._path, is_shared=True) as file:
-                file.write(json.dumps(witness).encode())
+            with contextlib.suppress(OSError):
+                write_json(self._path, witness, is_shared=True)
 
     def _observe(self, found: Observation) -> None:
         """Records an observation. In a check, it must equal the next expected one."""

@@ -19,7 +19,7 @@ import torch
 
 from teson.common.library import open_library
 from teson.common.problems import InputError, abridged
-from teson.common.replacing import replacing
+from teson.common.replacing import replacing, write_json
 from teson.common.settings import MODEL_FILE, WEIGHTS_FILE, Settings
 from teson.hf import add_lora
 from teson.models.batch_checks import sample
@@ -98,16 +98,14 @@ class _Exporter:
         if self._settings["train.route"] in ("auto", "compiler"):
             try:
                 exported = model | self._export(before)
-                with replacing(path) as file:
-                    file.write(json.dumps(exported).encode())
+                write_json(path, exported)
                 checked = self._check() if self._request.get("check") else ""
                 model = exported
             except Unsupported as problem:
                 model["reason"] = abridged(problem)
         # A resumed run that has to keep the compiler is refused, and must find its files again.
         if model["route"] == "hooks" and self._settings["train.route"] != "compiler":
-            with replacing(path) as file:
-                file.write(json.dumps(model).encode())
+            write_json(path, model)
             for stale in self._folder.iterdir():
                 if stale != path:
                     stale.unlink()
@@ -221,8 +219,7 @@ class _Exporter:
                 "loss": encode(calls, constants),
                 "count": encode(traced.program.needed_for([traced.count]), constants),
             }
-        with replacing(stem.with_suffix(".json")) as file:
-            file.write(json.dumps(program).encode())
+        write_json(stem.with_suffix(".json"), program)
         forward, backward = count_flops(calls)
         return calls, {
             "packed": self._packed,

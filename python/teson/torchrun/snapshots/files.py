@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from teson.common.cgroups import memory_cgroups, sum_in
-from teson.common.replacing import replacing
+from teson.common.replacing import write_json
 from teson.torchrun.mounts import mount_of
 
 MEMORY = Path("/dev/shm")
@@ -96,8 +96,7 @@ class Part:
                     shutil.move(self._staged / name, target)
             with target.open("rb") as stored:
                 os.fsync(stored.fileno())
-        with replacing(snapshot / f"rank-{rank}.json") as listing:
-            listing.write(json.dumps({"checksums": checksums, "needs": needs}).encode())
+        write_json(snapshot / f"rank-{rank}.json", {"checksums": checksums, "needs": needs})
 
 
 def verify_part(snapshot: Path, rank: int) -> None:

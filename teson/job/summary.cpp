@@ -21,36 +21,76 @@ constexpr std::size_t summary_bytes_max = 64 << 20;
 constexpr std::size_t cause_columns_max = 40;
 constexpr const char* no_data = "–";
 
-Json number(const std::optional<double>& value) {
-  return value && std::isfinite(*value) ? Json(*value) : Json();
+/// The fields of summary.json besides "failures", in the order of the file.
+void for_summary_fields(auto& summary, auto visit) {
+  visit("status", summary.status);
+  visit("reason", summary.reason);
+  visit("steps", summary.steps);
+  visit("steps_planned", summary.steps_planned);
+  visit("steps_lost", summary.steps_lost);
+  visit("steps_skipped", summary.steps_skipped);
+  visit("tokens", summary.tokens);
+  visit("samples_planned", summary.samples_planned);
+  visit("samples_used", summary.samples_used);
+  visit("loss_first", summary.loss_first);
+  visit("loss_last", summary.loss_last);
+  visit("val_loss", summary.val_loss);
+  visit("val_loss_step", summary.val_loss_step);
+  visit("unigram_entropy", summary.unigram_entropy);
+  visit("weights_sha256", summary.weights_sha256);
+  visit("seconds", summary.seconds);
+  visit("tokens_per_s", summary.tokens_per_s);
+  visit("replicas", summary.replicas);
+  visit("memory_peaks", summary.memory_peaks);
+  visit("faults_unfired", summary.faults_unfired);
+  visit("failures_total", summary.failures_total);
+  visit("goodput", summary.goodput);
 }
 
-Json to_json_value(const FailureRow& row) {
-  return {{"replica", row.replica},
-          {"cause", row.cause},
-          {"step", row.step},
-          {"injected", row.injected},
-          {"detect_ms", number(row.detect_ms)},
-          {"fence_ms", number(row.fence_ms)},
-          {"reconfigure_ms", number(row.reconfigure_ms)},
-          {"commit_ms", number(row.commit_ms)},
-          {"rejoin_ms", number(row.rejoin_ms)}};
+/// The fields of each entry of "failures".
+void for_failure_fields(auto& row, auto visit) {
+  visit("replica", row.replica);
+  visit("cause", row.cause);
+  visit("step", row.step);
+  visit("injected", row.injected);
+  visit("detect_ms", row.detect_ms);
+  visit("fence_ms", row.fence_ms);
+  visit("reconfigure_ms", row.reconfigure_ms);
+  visit("commit_ms", row.commit_ms);
+  visit("rejoin_ms", row.rejoin_ms);
 }
 
-FailureRow read_failure(const nlohmann::json& json, JsonFields& summary) {
-  JsonFields fields(json, summary, "failures.");
-  FailureRow row;
-  row.replica = fields.whole<int>("replica");
-  row.cause = fields.text("cause");
-  row.step = fields.whole<std::int64_t>("step");
-  row.injected = fields.flag("injected");
-  row.detect_ms = fields.optional_real("detect_ms");
-  row.fence_ms = fields.optional_real("fence_ms");
-  row.reconfigure_ms = fields.optional_real("reconfigure_ms");
-  row.commit_ms = fields.optional_real("commit_ms");
-  row.rejoin_ms = fields.optional_real("rejoin_ms");
-  return row;
-}
+/// Writes null for a value that is unset. The JSON library does so for a non-finite number.
+struct FieldWriter {
+  void operator()(const char* name, const auto& value) { json[name] = value; }
+  template <typename T>
+  void operator()(const char* name, const std::optional<T>& value) {
+    json[name] = value ? Json(*value) : Json();
+  }
+
+  Json& json;
+};
+
+/// Reads a field as the type of its member.
+struct FieldReader {
+  void operator()(const char* name, bool& value) { value = fields.flag(name); }
+  void operator()(const char* name, double& value) { value = fields.real(name); }
+  void operator()(const char* name, std::string& value) { value = fields.text(name); }
+  void operator()(const char* name, std::vector<std::string>& value) { value = fields.texts(name); }
+  void operator()(const char* name, std::vector<std::int64_t>& value) {
+    value = fields.numbers(name);
+  }
+  template <typename Integer>
+  void operator()(const char* name, Integer& value) {
+    value = fields.whole<Integer>(name);
+  }
+  template <typename T>
+  void operator()(const char* name, std::optional<T>& value) {
+    if (fields.is_set(name)) (*this)(name, value.emplace());
+  }
+
+  JsonFields& fields;
+};
 
 std::string shown(const std::optional<double>& value, int digits) {
   if (!value) return no_data;
@@ -108,33 +148,11 @@ std::optional<double> quantile(std::vector<double> values, double q) {
 }
 
 std::string to_json(const Summary& summary) {
-  Json failures = Json::array();
+  Json json;
+  for_summary_fields(summary, FieldWriter{json});
+  Json& failures = json["failures"] = Json::array();
   for (const FailureRow& row : summary.failures)
-    failures.push_back(to_json_value(row));
-  const Json json = {
-      {"status", summary.status},
-      {"reason", summary.reason},
-      {"steps", summary.steps},
-      {"steps_planned", summary.steps_planned},
-      {"steps_lost", summary.steps_lost},
-      {"steps_skipped", summary.steps_skipped},
-      {"tokens", summary.tokens},
-      {"samples_planned", summary.samples_planned},
-      {"samples_used", summary.samples_used},
-      {"loss_first", number(summary.loss_first)},
-      {"loss_last", number(summary.loss_last)},
-      {"val_loss", number(summary.val_loss)},
-      {"val_loss_step", summary.val_loss_step ? Json(*summary.val_loss_step) : Json()},
-      {"unigram_entropy", number(summary.unigram_entropy)},
-      {"weights_sha256", summary.weights_sha256},
-      {"seconds", number(summary.seconds)},
-      {"tokens_per_s", number(summary.tokens_per_s)},
-      {"replicas", summary.replicas},
-      {"memory_peaks", summary.memory_peaks},
-      {"faults_unfired", summary.faults_unfired},
-      {"failures_total", summary.failures_total},
-      {"goodput", number(summary.goodput)},
-      {"failures", std::move(failures)}};
+    for_failure_fields(row, FieldWriter{failures.emplace_back()});
   return dump_json(json, 2) + "\n";
 }
 
@@ -142,30 +160,11 @@ Result<Summary> parse_summary(std::string_view text) {
   TESON_TRY(const nlohmann::json json, parse_json(text));
   JsonFields fields(json);
   Summary summary;
-  summary.status = fields.text("status");
-  summary.reason = fields.text("reason");
-  summary.steps = fields.whole<std::int64_t>("steps");
-  summary.steps_planned = fields.whole<std::int64_t>("steps_planned");
-  summary.steps_lost = fields.whole<std::int64_t>("steps_lost");
-  summary.steps_skipped = fields.whole<std::int64_t>("steps_skipped");
-  summary.tokens = fields.whole<std::int64_t>("tokens");
-  summary.samples_planned = fields.whole<std::int64_t>("samples_planned");
-  summary.samples_used = fields.whole<std::int64_t>("samples_used");
-  summary.loss_first = fields.optional_real("loss_first");
-  summary.loss_last = fields.optional_real("loss_last");
-  summary.val_loss = fields.optional_real("val_loss");
-  summary.val_loss_step = fields.optional_whole<std::int64_t>("val_loss_step");
-  summary.unigram_entropy = fields.optional_real("unigram_entropy");
-  summary.weights_sha256 = fields.text("weights_sha256");
-  summary.seconds = fields.real("seconds");
-  summary.tokens_per_s = fields.real("tokens_per_s");
-  summary.replicas = fields.whole<int>("replicas");
-  summary.memory_peaks = fields.numbers("memory_peaks");
-  summary.faults_unfired = fields.texts("faults_unfired");
-  summary.failures_total = fields.whole<std::int64_t>("failures_total");
-  summary.goodput = fields.optional_real("goodput");
-  for (const nlohmann::json& each : fields.list("failures"))
-    summary.failures.push_back(read_failure(each, fields));
+  for_summary_fields(summary, FieldReader{fields});
+  for (const nlohmann::json& each : fields.list("failures")) {
+    JsonFields row(each, fields, "failures.");
+    for_failure_fields(summary.failures.emplace_back(), FieldReader{row});
+  }
   TESON_TRY_VOID(fields.check());
   return summary;
 }

@@ -47,6 +47,39 @@ std::string unescape_path(const std::string& text) {
   return path;
 }
 
+/// Visitors for the lists of fields below, which serve both directions.
+auto writing_to(Json& json) {
+  return [&json](const char* name, const auto& member) { json[name] = member; };
+}
+
+auto reading_from(const Json& json) {
+  return [&json](const char* name, auto& member) { json.at(name).get_to(member); };
+}
+
+void for_count_fields(auto& counts, auto visit) {
+  visit("documents", counts.documents);
+  visit("bytes", counts.bytes);
+  visit("empty", counts.empty);
+  visit("duplicates", counts.duplicates);
+  visit("cut", counts.cut);
+  visit("source_bytes", counts.source_bytes);
+}
+
+void for_note_fields(auto& note, auto visit) {
+  visit("text", note.text);
+  visit("place", note.place);
+  visit("count", note.count);
+  visit("warning", note.warning);
+}
+
+void for_version_2_fields(auto& manifest, auto visit) {
+  visit("end_of_text", manifest.end_of_text);
+  visit("chat_settings", manifest.chat_settings);
+  visit("date", manifest.date);
+  visit("chat_template", manifest.findings.chat_template);
+  visit("stop_tokens", manifest.findings.stop_tokens);
+}
+
 Json write_split(const CorpusManifest::SplitEntry& split) {
   Json shards = Json::array();
   for (const ShardEntry& shard : split.shards) {
@@ -67,31 +100,16 @@ Json write_split(const CorpusManifest::SplitEntry& split) {
 }
 
 void write_version_2(const CorpusManifest& manifest, Json& json) {
-  json["end_of_text"] = manifest.end_of_text;
-  json["chat_settings"] = manifest.chat_settings;
-  json["date"] = manifest.date;
-  json["chat_template"] = manifest.findings.chat_template;
-  json["stop_tokens"] = manifest.findings.stop_tokens;
+  for_version_2_fields(manifest, writing_to(json));
   json["notes"] = Json::array();
-  for (const Findings::Note& note : manifest.findings.notes) {
-    json["notes"].push_back({{"text", note.text},
-                             {"place", note.place},
-                             {"count", note.count},
-                             {"warning", note.warning}});
-  }
+  for (const Findings::Note& note : manifest.findings.notes)
+    for_note_fields(note, writing_to(json["notes"].emplace_back()));
 }
 
 void read_version_2(const Json& json, CorpusManifest& manifest) {
-  json.at("end_of_text").get_to(manifest.end_of_text);
-  json.at("chat_settings").get_to(manifest.chat_settings);
-  json.at("date").get_to(manifest.date);
-  json.at("chat_template").get_to(manifest.findings.chat_template);
-  json.at("stop_tokens").get_to(manifest.findings.stop_tokens);
-  for (const Json& note : json.at("notes")) {
-    manifest.findings.notes.push_back(
-        {note.at("text").get<std::string>(), note.at("place").get<std::string>(),
-         note.at("count").get<std::uint64_t>(), note.at("warning").get<bool>()});
-  }
+  for_version_2_fields(manifest, reading_from(json));
+  for (const Json& note : json.at("notes"))
+    for_note_fields(manifest.findings.notes.emplace_back(), reading_from(note));
 }
 
 Json write(const CorpusManifest& manifest) {
@@ -103,7 +121,8 @@ Json write(const CorpusManifest& manifest) {
                            {"part", entry.source.part},
                            {"sha256", entry.sha256}});
   }
-  const CorpusCounts& counts = manifest.counts;
+  Json counts;
+  for_count_fields(manifest.counts, writing_to(counts));
   Json json{{"format", format_name},
             {"version", manifest.version},
             {"settings", manifest.settings},
@@ -113,12 +132,7 @@ Json write(const CorpusManifest& manifest) {
             {"train", write_split(manifest.train)},
             {"train_parts", manifest.train_parts},
             {"validation", write_split(manifest.validation)},
-            {"counts", Json{{"documents", counts.documents},
-                            {"bytes", counts.bytes},
-                            {"empty", counts.empty},
-                            {"duplicates", counts.duplicates},
-                            {"cut", counts.cut},
-                            {"source_bytes", counts.source_bytes}}},
+            {"counts", counts},
             {"sources", sources}};
   if (manifest.version > 1) write_version_2(manifest, json);
   return json;
@@ -155,13 +169,7 @@ CorpusManifest read(const Json& json) {
   // The first manifests knew of one source alone.
   manifest.train_parts = json.value("train_parts", std::vector{manifest.train.tokens});
   manifest.validation = read_split(json.at("validation"));
-  const Json& counts = json.at("counts");
-  manifest.counts = {.documents = counts.at("documents").get<std::uint64_t>(),
-                     .bytes = counts.at("bytes").get<std::uint64_t>(),
-                     .empty = counts.at("empty").get<std::uint64_t>(),
-                     .duplicates = counts.at("duplicates").get<std::uint64_t>(),
-                     .cut = counts.at("cut").get<std::uint64_t>(),
-                     .source_bytes = counts.at("source_bytes").get<std::uint64_t>()};
+  for_count_fields(manifest.counts, reading_from(json.at("counts")));
   for (const Json& source : json.at("sources")) {
     manifest.sources.push_back(
         {.source = {.path = unescape_path(source.at("path").get<std::string>()),

@@ -13,6 +13,7 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
+#include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
 #include "teson/base/random.h"
 #include "teson/console/nearest.h"
@@ -37,8 +38,7 @@ using Arguments = std::map<std::string, std::string, std::less<>>;
 Result<Arguments> arguments_of(std::string_view text, std::string_view list) {
   Arguments arguments;
   while (!list.empty()) {
-    const std::size_t comma = std::min(list.find(','), list.size());
-    const std::string_view part = list.substr(0, comma);
+    const std::string_view part = take_until(list, ',');
     const std::size_t equals = part.find('=');
     if (equals == std::string_view::npos || equals == 0) {
       return wrong(text,
@@ -56,7 +56,6 @@ Result<Arguments> arguments_of(std::string_view text, std::string_view list) {
     }
     if (!arguments.emplace(name, part.substr(equals + 1)).second)
       return wrong(text, fmt::format("\"{}\" occurs twice", name));
-    list.remove_prefix(std::min(comma + 1, list.size()));
   }
   return arguments;
 }
@@ -182,15 +181,15 @@ Result<FaultPlan> parse_faults(const std::vector<std::string>& texts) {
                 fmt::format("expected at most {} faults, found {}", faults_max, texts.size()));
   }
   for (const std::string& text : texts) {
-    const std::size_t colon = std::min(text.find(':'), text.size());
-    const auto kind = enum_value<FaultKind>(std::string_view(text).substr(0, colon));
+    std::string_view rest = text;
+    const std::string_view name = take_until(rest, ':');
+    const auto kind = enum_value<FaultKind>(name);
     if (!kind) {
-      return wrong(text, fmt::format("unknown fault \"{}\"; expected one of {}, then a colon",
-                                     console::printable(text.substr(0, colon)),
-                                     fmt::join(enum_texts<FaultKind>(), ", ")));
+      return wrong(text,
+                   fmt::format("unknown fault \"{}\"; expected one of {}, then a colon",
+                               console::printable(name), fmt::join(enum_texts<FaultKind>(), ", ")));
     }
-    TESON_TRY(const Arguments arguments,
-              arguments_of(text, std::string_view(text).substr(std::min(colon + 1, text.size()))));
+    TESON_TRY(const Arguments arguments, arguments_of(text, rest));
     if (arguments.count("every") > 0) {
       TESON_TRY(RandomFaults random, random_of(text, *kind, arguments));
       plan.random.push_back(random);

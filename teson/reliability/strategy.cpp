@@ -7,6 +7,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
 #include "teson/console/nearest.h"
 #include "teson/console/terminal_text.h"
@@ -42,9 +43,8 @@ constexpr Count counts[] = {{"group", &Strategy::group, 1, machines_max},
 
 /// `invalid`, and what is wrong with "name=value". `waves`: of a whole step.
 Result<void> set(Strategy& strategy, std::optional<int>& waves, std::string_view part) {
-  const std::size_t equals = std::min(part.find('='), part.size());
-  const std::string name(part.substr(0, equals));
-  const std::string_view value = part.substr(std::min(equals + 1, part.size()));
+  std::string_view value = part;
+  const std::string_view name = take_until(value, '=');
   std::vector<std::string> known = {"waves"};
   if (name == "waves") {
     waves = parse_number<int>(value);
@@ -103,20 +103,16 @@ Result<Strategy> parse_strategy(std::string_view text, int hosts) {
                 fmt::format("--strategy {}: {}",
                             console::truncate_to_width(console::printable(text), 100), what));
   };
-  const std::size_t colon = std::min(text.find(':'), text.size());
+  std::string_view rest = text;
+  const std::string_view name = take_until(rest, ':');
   const auto usual = usual_strategies(hosts);
-  const auto found = std::find_if(usual.begin(), usual.end(), [&](const Strategy& strategy) {
-    return strategy.name == text.substr(0, colon);
-  });
+  const auto found = std::ranges::find(usual, name, &Strategy::name);
   if (found == usual.end()) return wrong("expected by-hand, hyperpod or groups, then a colon");
   Strategy strategy = *found;
-  std::string_view rest = text.substr(std::min(colon + 1, text.size()));
   std::optional<int> waves;
   while (!rest.empty()) {
-    const std::size_t comma = std::min(rest.find(','), rest.size());
-    if (const auto done = set(strategy, waves, rest.substr(0, comma)); !done)
+    if (const auto done = set(strategy, waves, take_until(rest, ',')); !done)
       return wrong(done.error().message);
-    rest.remove_prefix(std::min(comma + 1, rest.size()));
   }
   if (strategy.group.value_or(1) > hosts)
     return wrong(fmt::format("group: the job has only {} hosts", hosts));

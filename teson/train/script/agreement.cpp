@@ -21,8 +21,8 @@ struct RoundHeader {
 
 // Returns the name and the value.
 std::pair<std::string_view, std::string_view> split_claim(std::string_view line) {
-  const std::size_t tab = std::min(line.find('\t'), line.size());
-  return {line.substr(0, tab), line.substr(std::min(tab + 1, line.size()))};
+  const std::string_view name = take_until(line, '\t');
+  return {name, line};
 }
 
 std::string difference(std::string_view own, std::string_view leaders) {

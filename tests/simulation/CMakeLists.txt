@@ -70,6 +70,8 @@ list(APPEND seeds 26122902000584)
 list(APPEND seeds 135 146)
 # The replacement for the only kill refuses, which is a second failure.
 list(APPEND seeds 26123052001662)
+# The only replica that survives three kills is still a follower.
+list(APPEND seeds 270104100875)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

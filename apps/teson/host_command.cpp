@@ -196,6 +196,11 @@ class Deputy {
   Instant may_claim_until_{};
 };
 
+// A launcher of `teson torchrun` has no such option.
+const char* advice_on_giving_up(const HostArguments& arguments) {
+  return arguments.find_job_dir ? "; check the controller's node" : " (--give-up)";
+}
+
 // What ends this agent. Of those that a run has started it is the run alone. SIGUSR1 and SIGUSR2
 // are taken only to be dropped: SLURM's --signal also reaches the controller, which acts on it.
 sigset_t block_ending_signals(bool is_started_by_run) {
@@ -260,8 +265,8 @@ int run_host(const HostArguments& arguments) {
     if (arguments.find_job_dir && job_status >= 0 && !has_owner) return job_status;
     if (arguments.find_job_dir && has_owner) give_up_s = job_lost_s;
     if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
-      report(
-          {ErrorKind::timed_out, fmt::format("nobody to serve for {} s (--give-up)", give_up_s)});
+      report({ErrorKind::timed_out, fmt::format("nobody to serve for {} s{}", give_up_s,
+                                                advice_on_giving_up(arguments))});
       if (!is_started_by_run) deputy.give_up();
       return nobody_came;
     }

@@ -102,6 +102,7 @@ def test_a_group_survives_another_that_dies_in_mid_step(case):
     (case.folder / f"last{trains_with(run, 2) + 20}").touch()
     first, second = weights(expect(run, 0).text())
     assert first == second
+    assert "not audited" not in run.text()
     assert [failure["replica"] for failure in run.summary()["failures"]] == [1], run.text()
     assert_no_step_was_repeated(run)
     assert_losses_are_the_scripts(case, run)

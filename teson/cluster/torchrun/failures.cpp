@@ -23,10 +23,10 @@ bool is_of_machine(const std::string& cause) {
 }  // namespace
 
 bool is_victim(const RankFailure& failure) {
-  // NCCL's watchdog aborts the process.
+  // NCCL's watchdog aborts the process. torchft reports a lost manager as a transport error.
   constexpr std::array signs = {
-      "DistBackendError", "DistNetworkError", "DistStoreError", "gloo/", "NCCL",
-      "by peer",          "pair closure",     "SIGABRT"};
+      "DistBackendError", "DistNetworkError", "DistStoreError",     "gloo/", "NCCL", "by peer",
+      "pair closure",     "SIGABRT",          "\"transport error\""};
   return std::ranges::any_of(
       signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
 }

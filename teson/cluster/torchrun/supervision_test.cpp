@@ -21,6 +21,8 @@ TEST(Torchrun, a_victim_that_reports_first_is_not_blamed) {
   EXPECT_EQ(first_cause({victim, {2, "SIGKILL"}}, {1}).rank, 2);
   EXPECT_EQ(first_cause({victim, {2, "SIGABRT"}}, {}).rank, 2);
   EXPECT_EQ(first_cause({victim, {2, "SIGABRT"}}, {1}).rank, 1);
+  const RankFailure of_torchft{1, R"(RuntimeError: status: Unknown, message: "transport error")"};
+  EXPECT_EQ(first_cause({of_torchft, {0, "SIGKILL"}}, {}).rank, 0);
 }
 
 TEST(Torchrun, a_new_step_ends_a_streak_of_failures) {

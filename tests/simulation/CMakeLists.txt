@@ -76,6 +76,8 @@ foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()
 # The nodes are killed before they have removed an old snapshot.
+# A host that was found faulty long ago trains again, and another host hangs.
+add_test(NAME jobs_simulated.torchrun.270104102765 COMMAND teson_simulated_jobs --torchrun --seeds 1 --first 270104102765)
 add_test(NAME jobs_simulated.torchrun.951231033011 COMMAND teson_simulated_jobs --torchrun --seeds 1 --first 951231033011)
 # More than the handshakes that a listener allows to strangers.
 add_test(NAME jobs_simulated.128_replicas COMMAND teson_simulated_jobs --seeds 1 --replicas 128)

@@ -233,6 +233,7 @@ void GroupSupervisor::start_ranks(JsonFields& surveyed) {
   if (!attempt_.life.advance(Event::checkpoint_chosen)) return;
   const int world_size = attempt_.processes = nodes_.processes();
   attempt_.began = now();
+  attempt_.unhealthy_at_start = parts_.cordon.hosts(Cordon::Reason::unhealthy);
   ++attempts_;
   if (size_ != run_.shards()) slowdown_ = {};
   if (const int before = std::exchange(size_, run_.shards()); before != size_)
@@ -460,15 +461,16 @@ bool GroupSupervisor::can_test_hosts() const {
          !attempt_.node_of.empty() && !diagnosis_;
 }
 
-// If the job can leave a host that a health check has named, the next attempt is the test. A dead
-// port may be the switch's fault, which only a comparison of all hosts tells.
+// If the job can leave a host that a health check has named during this attempt, the next attempt
+// is the test. A dead port may be the switch's fault, which only a comparison of all hosts tells.
 std::optional<int> GroupSupervisor::node_named_by_health_check() const {
   Cordon& cordon = parts_.cordon;
   if (!has_hidden_cause() || !run_.acts_on_health() || !cordon.dead_ports().empty()) return {};
   for (int node = 0; node < size_; ++node) {
     const std::string host = nodes_.host(node);
     const bool is_faulty = cordon.has(host, Cordon::Reason::unhealthy) &&
-                           !cordon.has(host, Cordon::Reason::ordered_out);
+                           !cordon.has(host, Cordon::Reason::ordered_out) &&
+                           !attempt_.unhealthy_at_start.contains(host);
     if (is_faulty && parts_.supply.has_spare(group(), host)) return node;
   }
   return {};

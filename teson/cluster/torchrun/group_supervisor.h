@@ -52,6 +52,7 @@ class GroupSupervisor {
     Lifecycle life{};
     Sequel sequel{};
     Instant began{};
+    std::set<std::string> unhealthy_at_start{};  ///< the hosts whose findings explain nothing new
     int nodes_ended = 0;
     int nodes_settled = 0;
 

@@ -43,8 +43,10 @@ nav:
       - guides/torchrun_resume.md
       - guides/torchrun_check.md
       - guides/torchrun_hangs.md
+      - guides/torchrun_exits.md
       - guides/torchrun_frameworks.md
       - guides/torchrun_nodes.md
+      - guides/torchft.md
       - guides/torchrun_runs.md
       - guides/torchrun_files.md
       - guides/snapshots.md

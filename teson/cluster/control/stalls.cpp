@@ -33,11 +33,13 @@ bool Stalls::on_quorum_event(const quorum::Event& event) {
 
 // The lighthouse reports a stall every second, for as long as no worker of the replica is active.
 void Stalls::end_if_deadlocked(Group& group, const quorum::Event& event) {
-  if (stall_.since_ns != event.evidence_at_ns) {
+  // A lighthouse that was delayed moves a stall's start a little, which makes it no new stall.
+  if (event.evidence_at_ns > stall_.reported_ns) {
     if (stall_.instance == group.instance)
       deadlock_limit_ = std::max(deadlock_limit_, 3 * stall_.waited);
-    stall_ = {.instance = group.instance, .since_ns = event.evidence_at_ns};
+    stall_ = {.instance = group.instance};
   }
+  stall_.reported_ns = event.at_ns;
   stall_.waited = Duration(event.at_ns - event.evidence_at_ns);
   const Duration at_stake = has_checkpoint_ ? Duration() : now() - run_.began - stall_.waited;
   if (stall_.waited < std::max(deadlock_limit_, at_stake) || deadlock_step_ == run_.step) return;

@@ -21,7 +21,7 @@ class Stalls {
  private:
   struct Stall {
     std::uint64_t instance = 0;
-    std::int64_t since_ns = 0;
+    std::int64_t reported_ns = 0;  ///< when the lighthouse last reported it
     Duration waited{};
     bool is_surveyed = false;
     bool is_deadlock = false;  ///< according to that survey

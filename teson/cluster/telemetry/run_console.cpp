@@ -13,6 +13,7 @@
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 #include "teson/cluster/recovery_policy.h"
+#include "teson/cluster/torchrun/options.h"
 
 namespace teson::cluster {
 namespace {
@@ -123,6 +124,7 @@ void RunConsole::show(const job::EventRecord& event) {
   if (const std::size_t place = text.find(long_cause_); !long_cause_.empty() && place != text.npos)
     text.replace(place, long_cause_.size(), "the error above");
   if (!text.empty()) message(text);
+  if (event.is_planned && torchrun::option(config_, "check") == "1") return;  // A check is brief.
   std::string phases;
   for (const auto& [name, time] : event.phases)
     phases += fmt::format("{} {} {:.1f} s", phases.empty() ? " " : ",", name, to_seconds(time));

@@ -6,12 +6,13 @@ import pytest
 from gpu_tools import write_program
 from torchrunning import DDP, MATCHES, SCRIPTS, TWO, expect, start
 
-pytestmark = [pytest.mark.slow, pytest.mark.waits]
+pytestmark = pytest.mark.waits
 
 SSH = 'SLURMD_NODENAME=$1 exec sh -c "$2"'
 THREE_HOSTS = ["--nnodes=3", "--hosts=n1,n2,n3", "--listen=tcp:127.0.0.1:0"]
 
 
+@pytest.mark.slow
 def test_a_handler_of_sigterm_is_killed_early_only_if_all_ranks_are_idle(case):
     """The jobs run side by side, since most only wait."""
     ssh = write_program(case.folder / "ssh", SSH)
@@ -37,6 +38,7 @@ def test_a_handler_of_sigterm_is_killed_early_only_if_all_ranks_are_idle(case):
         assert found == [f"handled-{rank}" for rank in handled], name
 
 
+@pytest.mark.slow
 @pytest.mark.forks("torch")
 def test_a_rank_that_has_raised_may_finish_its_save(case):
     (case.folder / "script.py").write_text(
@@ -53,6 +55,15 @@ def test_a_rank_that_has_raised_may_finish_its_save(case):
     assert (case.folder / "saved").exists()
 
 
+@pytest.mark.soak
+@pytest.mark.forks("torch")
+def test_the_other_ranks_help_to_finish_that_save(case):
+    run = start(case, *TWO, "--max-restarts=0", SCRIPTS / "raises_while_saving.py")
+    expect(run, 1, "a planted bug")
+    assert (case.folder / "out/.metadata").exists(), run.text()
+
+
+@pytest.mark.slow
 def test_a_restart_does_not_ask_torch_for_the_number_of_ranks_again(case):
     package = case.folder / "stand_in/torch/distributed"
     package.mkdir(parents=True)
@@ -67,6 +78,7 @@ def test_a_restart_does_not_ask_torch_for_the_number_of_ranks_again(case):
     assert (case.folder / "asked").read_text() == "gpu\n"
 
 
+@pytest.mark.slow
 @pytest.mark.forks("torch")
 def test_each_delay_of_a_restart_is_shown_in_its_phase(case):
     script = DDP.read_text()

@@ -40,8 +40,9 @@ TEST(StallsTest, only_waits_for_locks_and_timers_with_a_worker_in_a_pass_are_a_d
   EXPECT_TRUE(is_deadlock({{0, forward + timer}, {1, script + old_lock}}));
   EXPECT_FALSE(is_deadlock({{0, script + lock}}));
   EXPECT_FALSE(is_deadlock({{0, forward + "native:\n"}})) << "the kernel does not tell";
-  for (const std::string& slow : {forward + socket, queue + forward + lock, script + timer})
-    EXPECT_FALSE(is_deadlock({{0, forward + lock}, {1, slow}})) << slow;
+  EXPECT_FALSE(is_deadlock({{0, forward + lock}, {1, forward + socket}}));
+  EXPECT_FALSE(is_deadlock({{0, forward + lock}, {1, queue + forward + lock}}));
+  EXPECT_FALSE(is_deadlock({{0, forward + lock}, {1, script + timer}}));
 }
 
 }  // namespace

@@ -352,7 +352,8 @@ void GroupSupervisor::hasten_teardown() {
   const bool has_own_limit =
       option(run_.config, "shutdown-timeout") != option({}, "shutdown-timeout");
   if (attempt_.life.is_running()) {
-    if (now() > attempt_.failed_at + exit_wait) terminate();
+    // The rank that has raised may be waiting for an asynchronous save, which needs all ranks.
+    if (now() > attempt_.failed_at + exit_wait && !progress().saves().is_writing()) terminate();
   } else if (!has_own_limit && !parts_.stops.is_stopping()) {
     attempt_.idle_nodes.clear();
     nodes_.tell_all(Order::poll, {});

@@ -56,6 +56,24 @@ def test_a_preemption_loses_no_step(case, kind):
     assert not list((case.folder / "plain").iterdir()), "under torchrun, the call is false"
 
 
+@pytest.mark.slow
+def test_a_script_that_failed_before_its_first_checkpoint_is_still_asked(case):
+    dying = """    if step == 3 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os._exit(1)
+    if step == 6:
+        open("went-further", "w").close()
+"""
+    last_line = '    if os.path.exists("slow"):'
+    (case.folder / "a.py").write_text(ASKING.read_text().replace(last_line, dying + last_line))
+    (case.folder / "slow").touch()
+    run = start(case, *TWO, "--snapshots=off", "a.py", "out", ENDLESS, PYTHONPATH=SCRIPTS)
+    wait_until((case.folder / "went-further").exists, 300, run.text)
+    run.process.terminate()
+    expect(run, 1, "resumed from step 0", "stopped")
+    (saved,) = asked(case, 0)
+    assert saved >= 6 and (case.folder / f"out/{saved}").exists()
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_a_drain_loses_no_step(case, kind):

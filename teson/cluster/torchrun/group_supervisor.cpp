@@ -166,7 +166,11 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
 
 void GroupSupervisor::on_step(bool is_first, double seconds) {
   if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
-  if (resumption_.is_check_due()) check_resume();
+  // The check of a start from step 0 waits for the next save, but such a script saves only when it
+  // is asked, and is asked only after the check. Without any checkpoint, there is no need to wait.
+  const bool has_nothing_to_load = attempt_.save_requests.are_for_script() &&
+                                   !history_.may_have_saved() && !job_.progress.repetition;
+  if (resumption_.is_check_due() || (has_nothing_to_load && progress().can_judge())) check_resume();
   if (!snapshots_.accepts_data(progress())) end_with({.restart = "a snapshot has failed"});
   furthest_step_ = std::max(furthest_step_, progress().step());
   if (!progress().awaits_verdict() && attempt_.life.is_running()) request_timed_save();

@@ -4,11 +4,13 @@
 #include <initializer_list>
 #include <ranges>
 
+#include "teson/base/contains.h"
+
 namespace teson::cluster {
 namespace {
 
 bool has_any(const std::string& stack, std::initializer_list<const char*> parts) {
-  return std::ranges::any_of(parts, [&](auto part) { return stack.find(part) != stack.npos; });
+  return std::ranges::any_of(parts, [&](auto part) { return contains(stack, part); });
 }
 
 bool is_in_pass(const std::string& stack) {

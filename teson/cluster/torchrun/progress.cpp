@@ -21,14 +21,10 @@ constexpr Duration verdict_wait_max = std::chrono::minutes(2);
 // A gradient scaler finds its scale within 16 skipped steps.
 constexpr int skipped_steps_max = 20;
 
-Duration duration_of(double seconds) {
-  return std::chrono::duration_cast<Duration>(std::chrono::duration<double>(seconds));
-}
-
 }  // namespace
 
 Instant Progress::Step::began() const {
-  return ended - duration_of(seconds);
+  return ended - from_seconds(seconds);
 }
 
 Progress::Progress(const RunContext& run, JobProgress& job, int replica, bool expects_older)
@@ -113,7 +109,7 @@ void Progress::on_step(int rank, std::int64_t count, JsonFields& message) {
   held_.push_back(step);
   if (job_.last_step)
     held_.back().restart = job_.restart_timer(replica_).phases(
-        step.began(), step.ended, duration_of(job_.usual_step_seconds));
+        step.began(), step.ended, from_seconds(job_.usual_step_seconds));
   if (!step.torchft_step) check_.on_step(count, ranks);
 }
 

@@ -205,7 +205,7 @@ class Link:
         if self._claim > Claim.IMPORTS_TORCH or self.job.is_launched:
             os.killpg(0, signal.SIGKILL)
 
-    def _poll(self) -> messages.Collectives:
+    def _poll(self, is_terminating: bool) -> messages.Collectives:
         """Returns this rank's counts of collectives, by which the controller finds a late rank."""
         first = collectives.issued_collectives()
         time.sleep(_STEADY_SECONDS)
@@ -217,7 +217,8 @@ class Link:
         if waits_for_gpu := self.gpu_queue.has_work():
             stuck = Stuck.IN_PASS
         issued = steady | self.gpu_queue.started()
-        return messages.Collectives(total, issued, stuck, waits_for_gpu, self.awaits_data())
+        awaits_data = is_terminating and self.awaits_data()  # This walks every thread's stack.
+        return messages.Collectives(total, issued, stuck, waits_for_gpu, awaits_data)
 
     @muted()
     def _write_native_stack(self, has_records: bool) -> None:
@@ -245,7 +246,7 @@ class Link:
             self.may_write.release()
         elif isinstance(message, messages.Poll):
             with self._in_torch:
-                answer = self.guarded(self._poll)
+                answer = self.guarded(self._poll, message.is_terminating)
             self.send(answer or messages.Collectives())
         elif isinstance(message, messages.DumpStacks):
             threading.Thread(

@@ -483,8 +483,9 @@ class MayWrite(Order):
     rank: int
 
 
+@dataclass
 class Poll(Order):
-    pass
+    is_terminating: bool = False  # The node sets this field, and then needs `awaits_data`.
 
 
 class Hold(Order):

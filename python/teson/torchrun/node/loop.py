@@ -145,7 +145,7 @@ class Node:
             for rank, python in self._ranks.items():
                 if python.is_blocked():
                     self._report(rank, messages.Blocked())
-                python.poll()
+                python.poll(self._is_terminating)
             if self._is_terminating:
                 self._report_if_idle()
         else:

@@ -99,10 +99,10 @@ class Python:
             self.channel = Channel(peer.detach())
         self._activity = Activity(self.pid)
 
-    def poll(self) -> None:
+    def poll(self, is_terminating: bool) -> None:
         if not self.is_polled:  # Polls would fill the socket of a stopped rank.
             self.is_polled = True
-            self.channel.send(messages.Poll())
+            self.channel.send(messages.Poll(is_terminating))
 
     def is_blocked(self) -> bool:
         """Whether the process has left the last poll unanswered, although it is idle."""

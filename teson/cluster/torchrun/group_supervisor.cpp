@@ -109,11 +109,14 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return attempt_.failures.push_back(
           {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node});
     case NodeReport::exited:
+      attempt_.last_exit_at = now();
       if (message.flag("survives")) attempt_.nodes_with_survivors.insert(node);
       attempt_.has_clean_exits &= message.flag("clean");
       if (!message.flag("clean")) terminate();
       return;
     case NodeReport::idle:
+      // An idle rank may have been waiting for the one that has just finished its save and exited.
+      if (now() < attempt_.last_exit_at + exit_wait) return;
       attempt_.idle_nodes.insert(node);
       // As at the end of --shutdown-timeout, the attempt stays in the phase `terminating`.
       if (std::ssize(attempt_.idle_nodes) == parts_.groups.shards())

@@ -71,8 +71,9 @@ class GroupSupervisor {
     std::map<int, std::string> stacks{};
 
     std::vector<RankFailure> failures{};
-    Instant failed_at{};                   ///< when the first of the failures was reported
-    std::set<int> idle_nodes{};            ///< the nodes that reported `idle` since the last poll
+    Instant last_exit_at{};      ///< when the latest exit of a launched process was reported
+    Instant failed_at{};         ///< when the first of the failures was reported
+    std::set<int> idle_nodes{};  ///< the nodes that reported `idle` since the last poll
     std::optional<int> first_returned{};   ///< the first rank whose script has ended by itself
     std::set<int> nodes_with_survivors{};  ///< the nodes where a rank has survived SIGKILL
     bool may_be_slow = false;              ///< a hang limit that Tesón chose has ended the attempt

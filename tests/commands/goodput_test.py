@@ -132,7 +132,7 @@ def test_a_launched_script_that_loses_its_only_replica(case):
 
 
 @pytest.mark.parametrize(
-    "release", ["2ccb38d", "8c7a1da", "d91eebb", "24ba1a2f", "861df3c6", "8afae632"]
+    "release", ["2ccb38d", "8c7a1da", "d91eebb", "24ba1a2f", "861df3c6", "8afae632", "9879aa4a"]
 )
 def test_the_report_of_a_stored_run(case, release):
     with tarfile.open(next((RELEASES / release).glob("run*.tar.*"))) as archive:

@@ -41,15 +41,10 @@ nav:
   - teson torchrun:
       - guides/torchrun.md
       - guides/torchrun_resume.md
-      - guides/torchrun_check.md
-      - guides/torchrun_hangs.md
-      - guides/torchrun_exits.md
       - guides/torchrun_frameworks.md
       - guides/torchrun_nodes.md
-      - guides/torchft.md
       - guides/torchrun_runs.md
-      - guides/torchrun_files.md
-      - guides/snapshots.md
+      - guides/torchft.md
   - teson launch:
       - guides/launch.md
       - guides/launch_contract.md
@@ -82,6 +77,7 @@ nav:
       - guides/takeover.md
       - guides/gpu.md
   - Operating:
+      - guides/sizing.md
       - guides/checkpoints.md
       - guides/object_storage.md
       - guides/operations.md
@@ -89,6 +85,7 @@ nav:
       - guides/health.md
       - guides/replay.md
       - guides/simulate.md
+      - guides/security.md
       - guides/lighthouse.md
   - Actors: [guides/python_actors.md, guides/from_monarch.md, guides/actors.md, reference/actors_reference.md]
   - Reference:

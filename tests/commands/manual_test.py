@@ -7,7 +7,7 @@ import re
 
 import pytest
 from harness import SOURCE, TESON
-from interpreter import needs_python, needs_transformers
+from interpreter import needs, needs_python, needs_transformers
 from operating import shell
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
@@ -182,15 +182,61 @@ def test_the_guide_on_resuming_shows_the_examples_functions():
 
 @pytest.mark.soak
 def test_the_guide_on_resuming_works(case):
-    page, (plain, with_resume) = torchrun_guide(case, "torchrun_resume")
+    page, (plain, with_resume, _with_check) = torchrun_guide(case, "torchrun_resume")
     assert_output_is_shown(page, 0, shell(case, plain, status=1))
     assert_output_is_shown(page, 1, shell(case, with_resume))
 
 
 @pytest.mark.soak
 def test_the_guide_on_testing_a_restart_works(case):
-    page, (command,) = torchrun_guide(case, "torchrun_check")
-    assert_output_is_shown(page, 0, shell(case, command))
+    page, (*_, command) = torchrun_guide(case, "torchrun_resume")
+    assert_output_is_shown(page, 2, shell(case, command))
     example = "examples/torchrun/resumable.py"
     shell(case, f"rm -r out && grep -v scheduler.load_state_dict {example} >train.py")
-    assert_output_is_shown(page, 1, shell(case, command.replace(example, "train.py"), status=1))
+    assert_output_is_shown(page, 3, shell(case, command.replace(example, "train.py"), status=1))
+
+
+TRAINS_ON_A_DATA_SET = """
+import itertools
+from torch.utils.data import DataLoader, DistributedSampler
+
+dataset, total_steps = torch.arange(96 * 16).reshape(96, 16).cos(), 30
+
+def train_on(batch):
+    model(batch).square().mean().backward()
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
+"""
+
+
+@pytest.mark.soak
+def test_the_guides_loop_resumes_within_an_epoch(case):
+    """An epoch has 12 steps, so the checkpoint of step 20 lies within the second."""
+    page, (*_, command) = torchrun_guide(case, "torchrun_resume")
+    _functions, loop, _condition = re.findall(r"(?ms)^```python\n(.*?)^```$", page)
+    example = "examples/torchrun/resumable.py"
+    opening = (SOURCE / example).read_text().split("done = load")[0]
+    (case.folder / "train.py").write_text(opening + TRAINS_ON_A_DATA_SET + loop)
+    printed = shell(case, command.replace(example, "train.py"))
+    assert "resumed from step 20" in printed and "check passed" in printed, printed
+
+
+@pytest.mark.soak
+def test_the_recipe_for_accelerate_works(case):
+    needs("accelerate")
+    _page, (command,) = torchrun_guide(case, "torchrun_frameworks")
+    printed = shell(case, command)
+    assert "resumed from step 20" in printed and "check passed" in printed, printed
+    assert sorted(os.listdir(case.folder / "out")) == ["step_40", "step_60"]
+
+
+def test_the_table_of_spares_is_what_its_command_prints(case):
+    page = (SOURCE / "docs/guides/sizing.md").read_text()
+    (command,) = re.findall(r"(?m)^    (teson simulate .*)", page)
+    rows = re.findall(r"(?m)^\| (\d+) \|(.*)", page)
+    assert len(rows) == 2
+    for nodes, cells in rows:
+        for spares, useful in enumerate(re.findall(r"[\d.]+ %", cells)):
+            varied = command.replace("--hosts 16", f"--hosts {nodes}")
+            assert useful in shell(case, varied.replace("spares=1", f"spares={spares}"))

@@ -3,6 +3,8 @@
 teson torchrun --resume='--load {out/step_*}' --nproc-per-node 2 with_accelerate.py
 """
 
+# mypy: disable-error-code="import-untyped, import-not-found"
+
 import argparse
 import math
 import shutil

@@ -25,7 +25,7 @@ bool same_word(const std::string& one, const std::string& other) {
 }
 
 Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
-  if (listener_) {
+  if (listener_ && (!listener_->address().is_loopback() || door.address.is_loopback())) {
     return fail(ErrorKind::invalid,
                 "this System listens already, at " + listener_->address().to_string());
   }
@@ -38,8 +38,9 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
   const auto on_accept = [this, on_host](std::unique_ptr<net::Channel> channel) {
     accept(std::move(channel), on_host);
   };
-  TESON_TRY(listener_, net::listen_for_channels(loop_, door.address, std::move(options), on_accept,
-                                                door.expected_peers));
+  TESON_TRY(auto listener, net::listen_for_channels(loop_, door.address, std::move(options),
+                                                    on_accept, door.expected_peers));
+  earlier_listener_ = std::exchange(listener_, std::move(listener));
   std::lock_guard lock(mutex_);
   secret_ = door.secret;
   has_certificates_ = tls != nullptr;
@@ -50,6 +51,7 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
 
 void Links::close() {
   listener_.reset();
+  earlier_listener_.reset();
   loop_.run([this] { refused_.clear(); });
 }
 

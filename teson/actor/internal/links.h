@@ -36,7 +36,7 @@ class Links {
 
   Links(net::Loop& loop, OwnerHello hello) : loop_(loop), hello_(std::move(hello)) {}
 
-  /// Once.
+  /// Once, or a second time if the first address was on loopback and this one is not.
   Result<net::Address> listen(const ListenOptions& options, OnHost on_host);
   void close();
 
@@ -60,6 +60,7 @@ class Links {
   net::Loop& loop_;
   const OwnerHello hello_;
   std::unique_ptr<net::AuthenticatedListener> listener_;
+  std::unique_ptr<net::AuthenticatedListener> earlier_listener_;  ///< on loopback
   /// Loop's thread. These stay open so that their guests can read why they were refused.
   std::deque<std::unique_ptr<net::Channel>> refused_;
   static constexpr std::size_t refused_max = 64;

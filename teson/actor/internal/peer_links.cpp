@@ -51,7 +51,9 @@ class PeerLinks::Door {
   Result<net::Address> tcp_address(const std::string& peers_owner) const {
     const std::string& known = links_.owner_.empty() ? peers_owner : links_.owner_;
     if (known.empty()) return net::Address::tcp("127.0.0.1", 0);
-    TESON_TRY(const auto owner, net::Address::parse(known));
+    TESON_TRY(auto owner, net::Address::parse(known));
+    // This proc may have attached while the owner listened on loopback only.
+    if (owner.is_loopback()) owner = net::Address::parse(peers_owner).value_or(owner);
     TESON_TRY(auto host, net::own_host_towards(owner));
     return net::Address::tcp(std::move(host), 0, owner.encrypted());
   }

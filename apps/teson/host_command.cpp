@@ -24,6 +24,7 @@
 #include "teson/base/contains.h"
 #include "teson/base/file.h"
 #include "teson/base/world.h"
+#include "teson/cluster/hosts/allocation.h"
 #include "teson/cluster/hosts/host_files.h"
 #include "teson/cluster/hosts/machine_health.h"
 #include "teson/cluster/launchers/agents.h"
@@ -50,6 +51,8 @@ struct HostArguments {
   std::string join;
   std::string listen;
   int give_up_s = 0;
+  std::optional<std::uint64_t> rank;  // in the allocation whose folder is `join`
+  std::string name;
   // Set if it serves one job of `teson torchrun`, and ends with it.
   std::function<std::filesystem::path()> find_job_dir;
 };
@@ -111,25 +114,37 @@ void say(const std::string& line) {
   std::fflush(stdout);
 }
 
-/// `leaves`: this agent is to end. It and `job_status` outlive what is returned.
-Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, bool listens,
-                                                 const std::atomic<bool>& leaves,
-                                                 std::atomic<int>& job_status) {
+// What the agent's main loop shares with its actors.
+struct AgentFlags {
+  std::atomic<bool> leaves = false;        // this agent is to end
+  std::atomic<bool> is_dismissed = false;  // it is to wait for its allocation's next program
+  std::atomic<int> job_status = -1;
+};
+
+/// `flags` outlives what is returned.
+Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, const HostArguments& arguments,
+                                                 AgentFlags& flags) {
   actor::HostAgentOptions options;
   TESON_TRY(options.address, net::Address::parse(owner.address));
-  options.listen = listens;
+  options.listen = !arguments.listen.empty();
   options.secret = owner.secret;
   // Several nodes of SLURM's, or pods, may be one machine.
   for (const char* variable : {"SLURMD_NODENAME", cluster::pod_variable})
     if (const char* name = std::getenv(variable)) options.name = name;
-  options.serve = [&leaves, &job_status](actor::Proc& proc) {
+  if (!arguments.name.empty()) options.name = arguments.name;
+  cluster::AllocationPlace place;
+  if (arguments.rank) place = {arguments.join, *arguments.rank};
+  options.serve = [&flags, place](actor::Proc& proc) {
+    proc.serve<cluster::AllocationMember>([&flags, place](const actor::ProcContext&) {
+      return std::make_unique<cluster::AllocationMember>(place, flags.is_dismissed);
+    });
     proc.serve<cluster::torchrun::JobEnd>([&](const actor::ProcContext&) {
-      return std::make_unique<cluster::torchrun::JobEnd>(job_status);
+      return std::make_unique<cluster::torchrun::JobEnd>(flags.job_status);
     });
     proc.serve<cluster::HostFiles>(
         [](const actor::ProcContext&) { return std::make_unique<cluster::OwnFiles>(); });
     proc.serve<cluster::MachineHealth>([&](const actor::ProcContext&) {
-      return std::make_unique<cluster::OwnHealth>(proc, leaves);
+      return std::make_unique<cluster::OwnHealth>(proc, flags.leaves);
     });
   };
   options.say = say;
@@ -210,7 +225,64 @@ sigset_t block_ending_signals(bool is_started_by_run) {
   return ending;
 }
 
+// Waits until the next look, and returns whether a signal ends this agent at once.
+bool is_ended_by_signal(const sigset_t& ending, const actor::HostServer* server,
+                        AgentFlags& flags) {
+  const timespec interval{.tv_sec = look_interval.count(), .tv_nsec = 0};
+  const int signal = sigtimedwait(&ending, nullptr, &interval);
+  if (signal < 0 || signal == SIGUSR1 || signal == SIGUSR2) return false;
+  if (signal != SIGTERM || flags.leaves || server == nullptr || !server->is_busy()) return true;
+  flags.leaves = true;
+  say("told to end: the run moves its work elsewhere, if it can. To end at once, tell it again");
+  return false;
+}
+
+// Serves one program after another, each with its own variables.
+int serve_allocation(const HostArguments& arguments) {
+  const sigset_t ending = block_ending_signals(false);
+  AgentFlags flags;
+  std::unique_ptr<actor::HostServer> server;
+  std::optional<cluster::Attachment> served;
+  cluster::VariableChanges undoing;
+  std::string problem;
+  Instant program_seen = now();
+  do {
+    if (flags.leaves && !server->is_busy()) break;
+    const bool is_dismissed = flags.is_dismissed.exchange(false);
+    if (server && server->has_owner() && !is_dismissed) {
+      // The folder may stall, so the agent leaves it alone meanwhile.
+      program_seen = now();
+      continue;
+    }
+    if (flags.leaves) break;
+    if (const auto found = cluster::read_attachment(arguments.join); !found) {
+      server.reset();
+      served.reset();
+      if (std::exchange(problem, found.error().message) != found.error().message)
+        say(fmt::format("waiting for a program ({})", problem));
+    } else if (*found != served || is_dismissed) {
+      // No other thread reads the environment once the server is gone.
+      server.reset();
+      cluster::change_variables(undoing);
+      undoing = cluster::change_variables(found->variables);
+      auto started = serve({found->address, found->secret}, arguments, flags);
+      if (!started) say("cannot serve this program: " + started.error().message);
+      if (started) server = std::move(*started);
+      served = *found;
+    }
+    if (arguments.give_up_s > 0 &&
+        now() > program_seen + std::chrono::seconds(arguments.give_up_s)) {
+      say(fmt::format("ending, since no program has used this host for {} s", arguments.give_up_s));
+      cluster::release_orphaned_allocation(false);
+      return nobody_came;
+    }
+  } while (!is_ended_by_signal(ending, server.get(), flags));
+  say("ending, and the processes of this host with it");
+  return ExitStatus::interrupted;
+}
+
 int run_host(const HostArguments& arguments) {
+  if (arguments.rank) return serve_allocation(arguments);
   const bool listens = !arguments.listen.empty();
   if (!listens && arguments.join.empty())
     return report({ErrorKind::invalid, "--join or --listen is required"});
@@ -229,8 +301,7 @@ int run_host(const HostArguments& arguments) {
   const sigset_t ending = block_ending_signals(is_started_by_run);
 
   cluster::publish_pod_gpus();
-  std::atomic<bool> leaves = false;
-  std::atomic<int> job_status = -1;
+  AgentFlags flags;
   int give_up_s = arguments.give_up_s;
   std::unique_ptr<actor::HostServer> server;
   cluster::LostPods lost_pods;
@@ -238,15 +309,14 @@ int run_host(const HostArguments& arguments) {
   Owner served;
   std::string problem;
   Instant owner_seen = now();
-  const timespec interval{.tv_sec = look_interval.count(), .tv_nsec = 0};
-  while (!leaves || server->is_busy()) {
+  while (!flags.leaves || server->is_busy()) {
     // While it has a controller, it leaves the run folder alone, since that may stall.
     Result<Owner> owner = given.value_or(served);
     if (!given && !(server && server->has_owner()))
       owner = find_owner(arguments, deputy.paths(), deputy.knows_successor());
     if (owner && *owner != served) {
       server.reset();
-      auto started = serve(*owner, listens, leaves, job_status);
+      auto started = serve(*owner, arguments, flags);
       if (!started) return report(started.error().in(listens ? "--listen" : "--join"));
       server = std::move(*started);
       served = *owner;
@@ -259,10 +329,10 @@ int run_host(const HostArguments& arguments) {
     const bool has_owner = server && server->has_owner();
     if (!given) deputy.look(has_owner ? served.address : "");
     if (has_owner || deputy.awaits_successor()) owner_seen = now();
-    if (!has_owner && !leaves && job_status < 0) {
+    if (!has_owner && !flags.leaves && flags.job_status < 0) {
       if (const auto tried = deputy.try_takeover(server); !tried) return report(tried.error());
     }
-    if (arguments.find_job_dir && job_status >= 0 && !has_owner) return job_status;
+    if (arguments.find_job_dir && flags.job_status >= 0 && !has_owner) return flags.job_status;
     if (arguments.find_job_dir && has_owner) give_up_s = job_lost_s;
     if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
       report({ErrorKind::timed_out, fmt::format("nobody to serve for {} s{}", give_up_s,
@@ -271,11 +341,7 @@ int run_host(const HostArguments& arguments) {
       return nobody_came;
     }
     lost_pods.look(has_owner);
-    const int signal = sigtimedwait(&ending, nullptr, &interval);
-    if (signal < 0 || signal == SIGUSR1 || signal == SIGUSR2) continue;
-    if (signal != SIGTERM || leaves || !server || !server->is_busy()) break;
-    leaves = true;
-    say("told to end: the run moves its work elsewhere, if it can. To end at once, tell it again");
+    if (is_ended_by_signal(ending, server.get(), flags)) break;
   }
   say("ending, and the processes of this host with it");
   return ExitStatus::interrupted;
@@ -315,6 +381,11 @@ void add_host(Commands& commands) {
       ->add_option("--give-up", arguments->give_up_s,
                    "Exit with status 3 after this many seconds without a controller")
       ->check(number_from(1, 86'400));
+  command
+      ->add_option("--rank", arguments->rank,
+                   "Be this host of the teson.job allocation whose folder is --join")
+      ->needs(join);
+  command->add_option("--name", arguments->name, "Name of this host in messages and logs");
 }
 
 }  // namespace teson::apps

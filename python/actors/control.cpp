@@ -80,30 +80,62 @@ Result<Json> stop_actor(const Json& request) {
   return Json(actors->stop(request.at("actor"), from_seconds(request.at("seconds"))).has_value());
 }
 
+cluster::HostsWanted hosts_wanted(const Json& request) {
+  return {.count = request.value("nodes", 0),
+          .spares = request.value("spares", 0),
+          .names = request.value("names", std::vector<std::string>()),
+          .listen = request.value("listen", ""),
+          .encrypt = request.value("encrypt", false),
+          .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
+          .gpus_per_node = request.value("gpus_per_node", 0),
+          .interface = request.value("interface", "")};
+}
+
+SparePolicy spare_policy(const Json& request) {
+  return {.timeout = from_seconds(request.value("spare_timeout", 60.0)),
+          .may_share = request.value("without_spare", "share") == "share"};
+}
+
 Result<Json> launch(const Json& request) {
-  const cluster::HostsWanted wanted{
-      .count = request.value("nodes", 0),
-      .spares = request.value("spares", 0),
-      .names = request.value("names", std::vector<std::string>()),
-      .listen = request.value("listen", ""),
-      .encrypt = request.value("encrypt", false),
-      .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
-      .gpus_per_node = request.value("gpus_per_node", 0)};
-  const SparePolicy policy{.timeout = from_seconds(request.value("spare_timeout", 60.0)),
-                           .may_share = request.value("without_spare", "share") == "share"};
   TESON_TRY(const auto launched,
-            main_owner->launch(wanted, policy, request.at("programs").get<std::string>(),
-                               request.at("python")));
+            main_owner->launch(hosts_wanted(request), spare_policy(request),
+                               request.at("programs").get<std::string>(), request.at("python")));
   return Json::array({launched.count, launched.address});
 }
 
-Result<Json> hosts_joined(const Json&) {
-  TESON_TRY(const bool joined, main_owner->have_hosts_joined());
+Result<Json> attach_allocation(const Json& request) {
+  Owner::Allocation allocation{.folder = request.at("folder"),
+                               .hosts = hosts_wanted(request),
+                               .policy = spare_policy(request),
+                               .is_local = request.at("is_local"),
+                               .has_slurm_nodes = request.at("has_slurm_nodes")};
+  allocation.policy.advice = "request a job with more spares";
+  for (const auto& [name, value] : request.at("variables").items())
+    allocation.variables[name] =
+        value.is_null() ? std::nullopt : std::optional(value.get<std::string>());
+  TESON_TRY(const auto address, main_owner->attach(std::move(allocation), request.at("python")));
+  return Json(address);
+}
+
+Result<Json> detach_allocation(const Json& request) {
+  main_owner->detach(request.at("folder"));
+  return Json();
+}
+
+Result<Json> hosts_joined(const Json& request) {
+  TESON_TRY(const auto pool, main_owner->pool(request.at("pool")));
+  TESON_TRY(const bool joined, pool->is_complete());
   return Json(joined);
+}
+
+Result<Json> present_ranks(const Json& request) {
+  TESON_TRY(const auto pool, main_owner->pool(request.at("pool")));
+  return Json(pool->present_ranks());
 }
 
 Result<Json> spawn_procs(const Json& request) {
   Owner::Procs wanted{.name = request.at("name"),
+                      .pool = request.at("pool"),
                       .beside = request.at("beside"),
                       .command = request.at("command"),
                       .environments = request.at("environments")};
@@ -133,10 +165,19 @@ Result<Json> close_owner(const Json& request) {
 
 Result<Json> perform(std::string_view operation, const char* request) try {
   static const std::map<std::string_view, Result<Json> (*)(const Json&)> operations{
-      {"start_owner", start_owner},   {"attach", attach},           {"serve", serve},
-      {"host_actor", host_actor},     {"stop_actor", stop_actor},   {"launch", launch},
-      {"hosts_joined", hosts_joined}, {"spawn_procs", spawn_procs}, {"stop_procs", stop_procs},
-      {"close_owner", close_owner}};
+      {"start_owner", start_owner},
+      {"attach", attach},
+      {"serve", serve},
+      {"host_actor", host_actor},
+      {"stop_actor", stop_actor},
+      {"launch", launch},
+      {"hosts_joined", hosts_joined},
+      {"spawn_procs", spawn_procs},
+      {"stop_procs", stop_procs},
+      {"close_owner", close_owner},
+      {"attach_allocation", attach_allocation},
+      {"detach_allocation", detach_allocation},
+      {"present_ranks", present_ranks}};
   return operations.at(operation)(Json::parse(request));
 } catch (const std::exception& error) {
   return fail(ErrorKind::failed, error.what());

@@ -1,79 +1,102 @@
 #include "python/actors/host_pool.h"
 
-#include <algorithm>
+#include <mutex>
+#include <utility>
 
 #include <fmt/format.h>
 
 namespace teson::python {
 
-void HostPool::add(HostAgent agent) {
-  auto added = std::make_shared<HostAgent>(std::move(agent));
-  if (is_complete()) {
-    say_(fmt::format("host '{}' has joined as a spare", added->host.name()));
-    spares_.push_back(std::move(added));
-  } else {
-    std::erase_if(places_, [](const Place& place) { return place.agent->host.is_gone(); });
-    places_.push_back({std::move(added)});
+HostPool::HostPool(actor::System& system, Options options)
+    : options_(std::move(options)), places_(options_.count, options_.policy, options_.say) {
+  if (options_.health == cluster::HealthMode::ignore) return;
+  health_ = std::make_shared<cluster::HealthWatch>(
+      system, options_.run_folder.string(), options_.gpus_per_node, options_.python,
+      options_.has_slurm_nodes, std::vector<std::string>(), health_events());
+}
+
+cluster::HealthWatch::Events HostPool::health_events() {
+  const auto sick = [this](const std::string& name, const std::string& reason, bool is_order) {
+    const std::lock_guard lock(mutex_);
+    options_.say(fmt::format("host '{}' is unhealthy: {}", name, reason));
+    if (options_.health == cluster::HealthMode::act || is_order) places_.set_unhealthy(name);
+  };
+  const auto recovered = [this](const std::string& name) {
+    const std::lock_guard lock(mutex_);
+    places_.set_healthy(name);
+  };
+  return {std::bind_front(&HostPool::admit, this), sick, std::bind_front(&HostPool::reject, this),
+          options_.say, recovered};
+}
+
+void HostPool::add(const actor::Host& host, std::optional<std::size_t> rank) {
+  std::unique_lock lock(mutex_);
+  if (rank) ranked_.insert_or_assign(host.name(), Ranked{host, *rank});
+  const auto health = health_;
+  lock.unlock();
+  if (health) return health->add(host);
+  admit(host);
+}
+
+void HostPool::admit(const actor::Host& host) {
+  const auto files = host.spawn<cluster::HostFiles>("teson.files");
+  const auto made = cluster::FarFiles(files).make_folder(options_.spool_folder);
+  const std::lock_guard lock(mutex_);
+  if (made) {
+    host.use();
+    const auto known = ranked_.find(host.name());
+    places_.add({host, files},
+                known != ranked_.end() ? std::optional(known->second.rank) : std::nullopt);
+  } else if (!host.is_gone()) {
+    error_ = made.error().in(
+        fmt::format("host '{}' needs the run folder (TESON_ACTOR_DIR)", host.name()));
+    if (places_.is_complete()) options_.say(error_->message);
   }
 }
 
-void HostPool::replace_if_needed(std::size_t index) {
-  const actor::Host old = places_[index].agent->host;
-  if (!old.is_gone() && !unhealthy_.contains(old.name())) return;
-  std::erase_if(spares_, [](const auto& spare) { return spare->host.is_gone(); });
-  std::ranges::stable_partition(
-      spares_, [&](const auto& spare) { return !unhealthy_.contains(spare->host.name()); });
-  const auto found = std::ranges::find_if(spares_, [&](const auto& spare) {
-    const std::string name = spare->host.name();
-    if (unhealthy_.contains(name) && !old.is_gone()) return false;
-    // A second agent of a machine that has another index would share that machine's GPUs.
-    return name == old.name() || std::ranges::none_of(places_, [&](const Place& place) {
-             return place.agent->host.name() == name;
-           });
-  });
-  if (found == spares_.end()) return;
-  say_(fmt::format("host '{}' replaces '{}' as host {}", (*found)->host.name(), old.name(), index));
-  // An unhealthy host does not become a spare, since older procs may still use its GPUs.
-  places_[index] = {*found};
-  spares_.erase(found);
+void HostPool::reject(const actor::Host& host, const std::string& reason) {
+  const auto problem = fmt::format("host '{}' failed the admission check: {}", host.name(), reason);
+  options_.say(problem);
+  if (options_.health != cluster::HealthMode::act) return admit(host);
+  const std::lock_guard lock(mutex_);
+  rejected_.insert(host.name());
+  if (options_.spares && rejected_.size() > *options_.spares) {
+    error_ = Error{ErrorKind::failed, fmt::format("{}; too few hosts are left, so {}", problem,
+                                                  options_.policy.advice)};
+  }
 }
 
-Result<HostPool::Agents> HostPool::choose(const actor::Region& region) {
-  Agents chosen;
-  Agents living;
-  std::vector<std::size_t> lost;
-  bool must_wait = false;
-  for (std::size_t rank = 0; rank < region.ranks(); ++rank) {
-    const std::size_t index = region.rank_at(rank);
-    Place& place = places_.at(index);
-    replace_if_needed(index);
-    chosen.push_back(place.agent);
-    if (!place.agent->host.is_gone()) {
-      living.push_back(place.agent);
-      continue;
-    }
-    if (!place.waits_until) {
-      place.waits_until = now() + policy_.timeout;
-      say_(fmt::format("host '{}' is lost; waiting up to {:g} s for a spare (--spare-timeout)",
-                       place.agent->host.name(), to_seconds(policy_.timeout)));
-    }
-    must_wait |= now() < *place.waits_until;
-    lost.push_back(rank);
-  }
-  if (must_wait) return Agents();
-  std::size_t turn = 0;
-  for (const std::size_t rank : lost) {
-    const std::string problem =
-        fmt::format("host '{}' is lost, and no spare has joined", chosen[rank]->host.name());
-    if (!policy_.may_share || living.empty())
-      return fail(ErrorKind::failed, problem + "; add --spares, or raise --spare-timeout");
-    chosen[rank] = living[turn++ % living.size()];
-    say_(
-        fmt::format("warning: {}, so its ranks start on '{}' and share that host's GPUs and "
-                    "memory; --without-spare=fail raises an error instead",
-                    problem, chosen[rank]->host.name()));
-  }
-  return chosen;
+void HostPool::give_up(Error error) {
+  const std::lock_guard lock(mutex_);
+  error_ = std::move(error);
+}
+
+void HostPool::stop_watching() {
+  std::unique_lock lock(mutex_);
+  const auto health = std::move(health_);
+  // The watch's destructor waits for its events, which take the lock.
+  lock.unlock();
+}
+
+Result<bool> HostPool::is_complete() {
+  const std::lock_guard lock(mutex_);
+  places_.replace_absent();
+  if (places_.is_complete()) return true;
+  if (error_) return Failure(*error_);
+  return false;
+}
+
+std::vector<std::size_t> HostPool::present_ranks() {
+  const std::lock_guard lock(mutex_);
+  std::vector<std::size_t> ranks;
+  for (const auto& [name, each] : ranked_)
+    if (!each.host.is_gone() && !rejected_.contains(name)) ranks.push_back(each.rank);
+  return ranks;
+}
+
+Result<HostPlaces::Agents> HostPool::choose(const actor::Region& region) {
+  const std::lock_guard lock(mutex_);
+  return places_.choose(region);
 }
 
 }  // namespace teson::python

@@ -1,61 +1,70 @@
 #pragma once
 
 #include <cstddef>
+#include <filesystem>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <set>
 #include <string>
-#include <utility>
 #include <vector>
 
+#include "python/actors/host_places.h"
 #include "teson/actor/system.h"
-#include "teson/cluster/hosts/host_files.h"
+#include "teson/cluster/hosts/hosts.h"
 
 namespace teson::python {
 
-struct HostAgent {
-  actor::Host host;
-  actor::Actor<cluster::HostFiles> files;
-};
-
-/// What happens to new procs for a lost host while there is no spare.
-struct SparePolicy {
-  Duration timeout{};      ///< how long they wait for one
-  bool may_share = false;  ///< whether they then start on the other hosts of their mesh
-};
-
-/// Decides which host stands behind each index of cluster_hosts(). A spare takes the index of a
-/// lost or unhealthy host when procs are next started there, and keeps it. The caller locks.
+/// The hosts of the command line, or those of one allocation. The pool checks each host that joins,
+/// watches its health, and gives it an index or keeps it as a spare. Threads: any.
 class HostPool {
  public:
-  using Agents = std::vector<std::shared_ptr<HostAgent>>;
+  struct Options {
+    std::size_t count = 0;
+    std::optional<std::size_t> spares;  ///< unset if further agents may join at any time
+    SparePolicy policy;
+    cluster::HealthMode health = cluster::HealthMode::act;
+    int gpus_per_node = 0;
+    std::string python;  ///< checks the GPUs
+    bool has_slurm_nodes = false;
+    std::filesystem::path run_folder;
+    std::filesystem::path spool_folder;
+    std::function<void(const std::string&)> say;
+  };
 
-  HostPool(std::size_t count, SparePolicy policy, std::function<void(const std::string&)> say)
-      : count_(count), policy_(policy), say_(std::move(say)) {}
+  HostPool(actor::System& system, Options options);
 
-  /// Adds a host that has passed its admission check.
-  void add(HostAgent agent);
-  void set_unhealthy(const std::string& name) { unhealthy_.insert(name); }
-  void set_healthy(const std::string& name) { unhealthy_.erase(name); }
+  /// An agent has joined. The agents of an allocation state their ranks.
+  void add(const actor::Host& host, std::optional<std::size_t> rank);
+  /// Ends the wait for the first hosts with this error.
+  void give_up(Error error);
+  /// Ends the health checks, so that hosts that are about to end cause no warnings.
+  void stop_watching();
   /// Returns whether every index has been given its first host.
-  bool is_complete() const { return places_.size() == count_; }
-  /// Returns the host for each index of the region, or none at all while a spare is awaited.
-  Result<Agents> choose(const actor::Region& region);
+  Result<bool> is_complete();
+  /// Returns the ranks whose agents are connected, and have not failed the admission check.
+  std::vector<std::size_t> present_ranks();
+  /// Works like HostPlaces::choose.
+  Result<HostPlaces::Agents> choose(const actor::Region& region);
 
  private:
-  struct Place {
-    std::shared_ptr<HostAgent> agent;
-    std::optional<Instant> waits_until{};
+  struct Ranked {
+    actor::Host host;
+    std::size_t rank = 0;
   };
-  void replace_if_needed(std::size_t index);
+  cluster::HealthWatch::Events health_events();
+  void admit(const actor::Host& host);
+  void reject(const actor::Host& host, const std::string& reason);
 
-  const std::size_t count_;
-  const SparePolicy policy_;
-  const std::function<void(const std::string&)> say_;
-  std::vector<Place> places_;
-  Agents spares_;
-  std::set<std::string> unhealthy_;
+  const Options options_;
+  Mutex mutex_;
+  HostPlaces places_;
+  std::map<std::string, Ranked> ranked_;  ///< by name
+  std::set<std::string> rejected_;        ///< hosts that have failed the admission check
+  std::optional<Error> error_;
+  /// It is destroyed first, since its events use the other members.
+  std::shared_ptr<cluster::HealthWatch> health_;
 };
 
 }  // namespace teson::python

@@ -11,6 +11,7 @@
 #include <fcntl.h>
 #include <fmt/format.h>
 
+#include "teson/base/contains.h"
 #include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/base/random.h"
@@ -63,11 +64,7 @@ Owner::Owner(const fs::path& folder, std::string secret, Duration heartbeat, OnF
                    },
                .on_unhandled = say,
                .host_heartbeat = heartbeat,
-               .on_host_lost =
-                   [this](const std::string& why) {
-                     const std::lock_guard lock(mutex_);
-                     if (output_) say(why);
-                   },
+               .on_host_lost = std::bind_front(&Owner::on_host_lost, this),
                .host_heartbeat_advice = heartbeat_advice}) {}
 
 Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::string& script,
@@ -124,92 +121,131 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
                 "--listen: set TESON_JOB_SECRET, here and for each `teson host --join`");
 
   TESON_TRY(const auto bind, cluster::listen_address(wanted));
+  HostPool::Options options = pool_options(wanted, std::move(policy), python);
+  options.has_slurm_nodes = wanted.from_here || wanted.uses_allocation();
+  if (by_hand) options.spares.reset();
+  const auto hosts = std::make_shared<HostPool>(system_, std::move(options));
   const std::lock_guard lock(mutex_);
-  hosts_.emplace(wanted.count, policy, say);
-  if (wanted.health != cluster::HealthMode::ignore) {
-    const auto spares = by_hand ? std::nullopt : std::optional<std::size_t>(wanted.spares);
-    health_ = std::make_shared<cluster::HealthWatch>(
-        system_, paths_.dir.string(), wanted.gpus_per_node, python,
-        wanted.from_here || wanted.uses_allocation(), std::vector<std::string>(),
-        health_events(wanted.health == cluster::HealthMode::act, spares));
-  }
-  const auto joined = [this, health = std::weak_ptr(health_)](const actor::Host& host) {
-    if (const auto watch = health.lock()) return watch->add(host);
-    admit(host);
-  };
-  TESON_TRY(const auto address,
-            system_.listen({.address = bind, .secret = secret_, .on_joined = joined}));
+  TESON_TRY(const auto address, listen(bind));
+  pools_[""] = hosts;
   say(fmt::format("waiting for {} at {}", counted(wanted.count, "host"), address.to_string()));
   auto commands = cluster::agent_commands(wanted, paths_, paths_.dir.stem().string(),
                                           address.to_string() + " " + secret_, programs);
-  launchers_ = std::make_unique<cluster::Agents>(std::move(commands), say, [this] {
-    const std::lock_guard cancelling(mutex_);
-    hosts_error_ = Error{ErrorKind::aborted, "the SLURM job of the hosts was cancelled"};
+  launchers_ = std::make_unique<cluster::Agents>(std::move(commands), say, [hosts] {
+    hosts->give_up({ErrorKind::aborted, "the SLURM job of the hosts was cancelled"});
   });
   return Launched{wanted.count, address.host()};
 }
 
-// Without a number of spares, further agents may join at any time.
-cluster::HealthWatch::Events Owner::health_events(bool acts, std::optional<std::size_t> spares) {
-  const auto sick = [this, acts](const std::string& name, const std::string& reason,
-                                 bool is_order) {
-    const std::lock_guard lock(mutex_);
-    say(fmt::format("host '{}' is unhealthy: {}", name, reason));
-    if (acts || is_order) hosts_->set_unhealthy(name);
-  };
-  const auto rejected = [this, acts, spares](const actor::Host& host, const std::string& reason) {
-    const auto problem =
-        fmt::format("host '{}' failed the admission check: {}", host.name(), reason);
-    say(problem);
-    if (!acts) return admit(host);
-    const std::lock_guard lock(mutex_);
-    rejected_.insert(host.name());
-    if (spares && rejected_.size() > *spares)
-      hosts_error_ =
-          Error{ErrorKind::failed, problem + "; too few hosts are left, so add --spares"};
-  };
-  const auto recovered = [this](const std::string& name) {
-    const std::lock_guard lock(mutex_);
-    hosts_->set_healthy(name);
-  };
-  return {std::bind_front(&Owner::admit, this), sick, rejected, say, recovered};
+Result<std::string> Owner::attach(Allocation allocation, const std::string& python) {
+  const std::string& folder = allocation.folder;
+  const cluster::HostsWanted& wanted = allocation.hosts;
+  std::unique_lock lock(mutex_);
+  if (!output_) return fail(ErrorKind::aborted, "the program is ending");
+  if (attached_.contains(folder)) return address_->host();
+  lock.unlock();
+
+  auto taken = job::RunLock::take(folder, "lock", folder,
+                                  "request other hosts with job.state(cached_path=None)");
+  if (!taken) return Failure(taken.error().in("only one program at a time can use an allocation"));
+  TESON_TRY(const auto bind, allocation.is_local ? net::Address::tcp("127.0.0.1", 0, wanted.encrypt)
+                                                 : cluster::listen_address(wanted));
+  HostPool::Options options = pool_options(wanted, std::move(allocation.policy), python);
+  options.has_slurm_nodes = allocation.has_slurm_nodes;
+  const auto hosts = std::make_shared<HostPool>(system_, std::move(options));
+  const std::lock_guard adding(mutex_);
+  TESON_TRY(const auto address, listen(bind));
+  TESON_TRY_VOID(cluster::write_attachment(
+      folder, {address.to_string(), secret_, std::move(allocation.variables)}));
+  pools_[folder] = hosts;
+  attached_[folder].lock = std::move(*taken);
+  return address.host();
 }
 
-void Owner::admit(const actor::Host& host) {
-  const auto files = host.spawn<cluster::HostFiles>("teson.files");
-  const auto made = cluster::FarFiles(files).make_folder(spool_folder());
-  const std::lock_guard lock(mutex_);
-  if (made) {
-    host.use();
-    hosts_->add({host, files});
-  } else if (!host.is_gone()) {
-    hosts_error_ = made.error().in(
-        fmt::format("host '{}' needs the run folder (TESON_ACTOR_DIR)", host.name()));
-    if (hosts_->is_complete()) say(hosts_error_->message);
+void Owner::detach(const std::string& folder) {
+  std::unique_lock lock(mutex_);
+  const auto attached = attached_.extract(folder);
+  if (attached.empty()) return;
+  const auto hosts = pools_.extract(folder);
+  cluster::remove_attachment(folder);
+  for (const auto& [host, member] : attached.mapped().agents) {
+    if (host.is_gone()) continue;
+    dismissed_.insert(host.name());
+    (void)member.cast<&cluster::AllocationMember::dismiss>();
   }
+  // The pool's destructor waits for its threads.
+  lock.unlock();
 }
 
-Result<bool> Owner::have_hosts_joined() {
-  const std::lock_guard lock(mutex_);
-  if (!hosts_ || hosts_->is_complete()) return true;
-  if (hosts_error_) return Failure(*hosts_error_);
-  return false;
-}
-
-Result<HostPool::Agents> Owner::hosts_for(const Procs& wanted) {
+Result<std::shared_ptr<HostPool>> Owner::pool(const std::string& name) {
   const std::lock_guard lock(mutex_);
   if (!output_) return fail(ErrorKind::aborted, "the program is ending");
-  if (wanted.hosts) {
-    TESON_TRY(const auto region, actor::Region::make(*wanted.hosts));
-    return hosts_.value().choose(region);
-  }
-  if (wanted.beside == 0) return HostPool::Agents(1);
-  if (!members_.contains(wanted.beside))
-    return fail(ErrorKind::disconnected, "the process that called this_host() has been stopped");
-  return HostPool::Agents{members_.at(wanted.beside).agent};
+  if (pools_.contains(name)) return pools_.at(name);
+  return fail(ErrorKind::invalid, "the job of these hosts was killed; call job.state() again");
 }
 
-Result<actor::ProcMesh> Owner::start(const Procs& wanted, const HostPool::Agents& agents,
+HostPool::Options Owner::pool_options(const cluster::HostsWanted& wanted, SparePolicy policy,
+                                      const std::string& python) const {
+  return {.count = static_cast<std::size_t>(wanted.count),
+          .spares = static_cast<std::size_t>(wanted.spares),
+          .policy = std::move(policy),
+          .health = wanted.health,
+          .gpus_per_node = wanted.gpus_per_node,
+          .python = python,
+          .run_folder = paths_.dir,
+          .spool_folder = spool_folder(),
+          .say = say};
+}
+
+Result<net::Address> Owner::listen(const net::Address& wanted) {
+  if (address_ && (!address_->is_loopback() || wanted.is_loopback())) return *address_;
+  const auto joined = std::bind_front(&Owner::on_joined, this);
+  TESON_TRY(address_, system_.listen({.address = wanted, .secret = secret_, .on_joined = joined}));
+  return *address_;
+}
+
+void Owner::on_joined(const actor::Host& host) {
+  const auto member = host.spawn<cluster::AllocationMember>("teson.member");
+  const auto place =
+      member.call<&cluster::AllocationMember::place>().wait().value_or(cluster::AllocationPlace());
+  std::unique_lock lock(mutex_);
+  if (!pools_.contains(place.folder)) {
+    (void)member.cast<&cluster::AllocationMember::dismiss>();
+    return;
+  }
+  const auto hosts = pools_.at(place.folder);
+  const bool is_ranked = !place.folder.empty();
+  if (is_ranked) attached_.at(place.folder).agents.emplace_back(host, member);
+  lock.unlock();
+  hosts->add(host, is_ranked ? std::optional<std::size_t>(place.rank) : std::nullopt);
+}
+
+void Owner::on_host_lost(const std::string& why) {
+  const std::lock_guard lock(mutex_);
+  const auto expected = std::ranges::find_if(
+      dismissed_, [&](const std::string& name) { return contains(why, "host '" + name + "'"); });
+  if (expected != dismissed_.end()) {
+    dismissed_.erase(expected);
+  } else if (output_) {
+    say(why);
+  }
+}
+
+Result<HostPlaces::Agents> Owner::hosts_for(const Procs& wanted) {
+  if (wanted.hosts) {
+    TESON_TRY(const auto region, actor::Region::make(*wanted.hosts));
+    TESON_TRY(const auto hosts, pool(wanted.pool));
+    return hosts->choose(region);
+  }
+  const std::lock_guard lock(mutex_);
+  if (!output_) return fail(ErrorKind::aborted, "the program is ending");
+  if (wanted.beside == 0) return HostPlaces::Agents(1);
+  if (!members_.contains(wanted.beside))
+    return fail(ErrorKind::disconnected, "the process that called this_host() has been stopped");
+  return HostPlaces::Agents{members_.at(wanted.beside).agent};
+}
+
+Result<actor::ProcMesh> Owner::start(const Procs& wanted, const HostPlaces::Agents& agents,
                                      actor::ProcOptions options) {
   const auto& first = agents.front();
   options.environment = [this, first, all = wanted.environments](const actor::ProcPlace& place) {
@@ -308,12 +344,15 @@ void Owner::close(Duration grace) {
     meshes.insert(member.mesh);
   auto output = std::move(output_);
   auto launchers = std::move(launchers_);
-  auto health = std::move(health_);
+  auto pools = std::exchange(pools_, {});
   lock.unlock();
-  health.reset();
+  for (const auto& [name, hosts] : pools)
+    hosts->stop_watching();
   stop_together(meshes, grace);
   output.reset();
   launchers.reset();
+  for (const auto& [name, hosts] : pools)
+    detach(name);
   std::error_code code;
   fs::remove(paths_.sockets_file(), code);
   fs::remove_all(spool_folder(), code);

@@ -14,6 +14,7 @@
 #include "python/actors/host_pool.h"
 #include "python/actors/output_relay.h"
 #include "teson/actor/system.h"
+#include "teson/cluster/hosts/allocation.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/job/run_folder.h"
 
@@ -34,8 +35,9 @@ class Owner {
   struct Procs {
     std::string name;
     actor::Shape per_host;
-    /// The part of the cluster's hosts to use. Without one, it is the host of the proc `beside`.
+    /// The part of a pool's hosts to use. Without one, it is the host of the proc `beside`.
     std::optional<actor::RegionLayout> hosts;
+    std::string pool;  ///< the folder of an allocation, or empty for the command line's hosts
     std::uint64_t beside = 0;
     std::vector<std::string> command;
     std::vector<std::map<std::string, std::string>> environments;  ///< one, or one for each rank
@@ -46,6 +48,15 @@ class Owner {
   struct Launched {
     int count = 0;        ///< of the hosts; 0 if neither the user nor SLURM names any
     std::string address;  ///< of this host, as the others reach it
+  };
+  /// An allocation of teson.job, whose agents someone else has started.
+  struct Allocation {
+    std::string folder;
+    cluster::HostsWanted hosts;
+    SparePolicy policy;
+    bool is_local = false;  ///< its agents run on this machine
+    bool has_slurm_nodes = false;
+    cluster::VariableChanges variables;
   };
 
   /// Takes the run folder and clears its logs. `overloaded` while another program has it, and
@@ -59,13 +70,20 @@ class Owner {
   /// the GPUs.
   Result<Launched> launch(cluster::HostsWanted wanted, SparePolicy policy,
                           const std::filesystem::path& programs, const std::string& python);
-  Result<bool> have_hosts_joined();
+  /// Calls the agents of an allocation, unless it has done so, and returns Launched::address.
+  /// `overloaded` while another program is attached.
+  Result<std::string> attach(Allocation allocation, const std::string& python);
+  /// Lets the agents go, whose procs should have been stopped.
+  void detach(const std::string& folder);
+  /// `name` is as Procs::pool.
+  Result<std::shared_ptr<HostPool>> pool(const std::string& name);
 
   /// Returns no procs while it waits for a spare host. The caller then tries again.
   Result<Started> spawn(const Procs& wanted);
   /// Asks the meshes of these procs to end, kills what is left after five seconds, and waits.
   void stop(const std::vector<std::uint64_t>& procs);
-  /// Stops all procs in that way, copies their last output, and ends the agents.
+  /// Stops all procs in that way, copies their last output, ends the agents that it has
+  /// started, and detaches from the others.
   void close(Duration grace);
 
  private:
@@ -73,14 +91,22 @@ class Owner {
     std::shared_ptr<actor::ProcMesh> mesh;
     std::shared_ptr<HostAgent> agent;  ///< none on this host
   };
+  struct Attached {
+    job::RunLock lock;
+    std::vector<std::pair<actor::Host, actor::Actor<cluster::AllocationMember>>> agents;
+  };
   Owner(const std::filesystem::path& folder, std::string secret, Duration heartbeat,
         OnFailure on_failure);
   std::filesystem::path spool_folder() const { return paths_.dir / "spool"; }
-  cluster::HealthWatch::Events health_events(bool acts, std::optional<std::size_t> spares);
-  void admit(const actor::Host& host);
+  HostPool::Options pool_options(const cluster::HostsWanted& wanted, SparePolicy policy,
+                                 const std::string& python) const;
+  /// Listens at `wanted`, unless the address so far serves too. The caller locks.
+  Result<net::Address> listen(const net::Address& wanted);
+  void on_joined(const actor::Host& host);
+  void on_host_lost(const std::string& why);
   /// Works like HostPool::choose. Null stands for this host.
-  Result<HostPool::Agents> hosts_for(const Procs& wanted);
-  Result<actor::ProcMesh> start(const Procs& wanted, const HostPool::Agents& agents,
+  Result<HostPlaces::Agents> hosts_for(const Procs& wanted);
+  Result<actor::ProcMesh> start(const Procs& wanted, const HostPlaces::Agents& agents,
                                 actor::ProcOptions options);
 
   const job::RunPaths paths_;
@@ -92,10 +118,10 @@ class Owner {
   actor::System system_;
 
   Mutex mutex_;
-  std::optional<Error> hosts_error_;
-  std::optional<HostPool> hosts_;
-  std::set<std::string> rejected_;  ///< hosts that have failed the admission check
-  std::shared_ptr<cluster::HealthWatch> health_;
+  std::optional<net::Address> address_;                     ///< at which it listens for agents
+  std::map<std::string, std::shared_ptr<HostPool>> pools_;  ///< by Procs::pool
+  std::map<std::string, Attached> attached_;                ///< by folder
+  std::multiset<std::string> dismissed_;                    ///< hosts whose leaving is expected
   std::unique_ptr<cluster::Agents> launchers_;
   std::map<std::uint64_t, Member> members_;                                ///< by proc
   std::unique_ptr<OutputRelay> output_ = std::make_unique<OutputRelay>();  ///< none once closed

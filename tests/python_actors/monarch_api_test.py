@@ -220,7 +220,7 @@ def test_a_read_that_overlaps_an_update_is_reported(capsys, monkeypatch):
 @pytest.mark.parametrize(
     ("line", "alternative"),
     [
-        ("from teson.job import SlurmJob", "cluster_hosts()"),
+        ("from teson.job import exec_command", "subprocess.run"),
         ("from teson.config import configure", "--heartbeat"),
         ("from teson.actor import debug_controller", "teson ps"),
         ("from teson import fetch_shard", "teson.spmd"),

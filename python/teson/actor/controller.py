@@ -8,7 +8,7 @@ import itertools
 import json
 import os
 import sys
-from typing import Any
+from typing import Any, Callable
 
 from . import native, services
 from .actor import Actor, concurrent_endpoint, endpoint
@@ -24,6 +24,10 @@ _PROC_MAIN = (
     "from teson.actor.process import serve; serve()"
 )
 
+# A host, as its pool and its index there. The program's own host is in no pool.
+Place = tuple[str, int]
+_OWN_PLACE = "", -1
+
 
 class Controller(Actor):
     def __init__(self, options: dict[str, Any]) -> None:
@@ -35,6 +39,9 @@ class Controller(Actor):
         self._host_count: int | None = None
         self._address = "127.0.0.1"
         self._hosts = {services.MAIN_PROC: os.uname().nodename}  # by proc
+        self._places: dict[int, Place] = {services.MAIN_PROC: _OWN_PLACE}  # by proc
+        self._given_up: set[Place] = set()
+        self._releases: dict[frozenset[Place], Callable[[], None]] = {}  # of the jobs
 
     @endpoint
     def address(self) -> str:
@@ -50,13 +57,44 @@ class Controller(Actor):
         """Returns None until they are all there."""
         if self._host_count is None:
             programs = str((native.PACKAGE / "bin").resolve())
-            self._host_count, self._address = native.control(
+            self._host_count, address = native.control(
                 "launch", programs=programs, python=sys.executable, **self._options
             )
+            if self._host_count:
+                self._address = address
         if not self._host_count:
             return HostMesh(Region.whole({"hosts": 1}), services.MAIN_PROC)
-        joined = native.control("hosts_joined")
+        joined = native.control("hosts_joined", pool="")
         return HostMesh(Region.whole({"hosts": self._host_count}), None) if joined else None
+
+    @endpoint
+    def attach(self, request: dict[str, Any]) -> None:
+        """Calls the agents of a job's allocation."""
+        self._address = native.control("attach_allocation", **request)
+
+    @endpoint
+    def lend_hosts(self, hosts: HostMesh, release: Callable[[], None]) -> None:
+        """Notes that a job has these hosts. It calls `release` once all of them are shut down."""
+        places = frozenset(self._places_of(hosts))
+        self._given_up -= places
+        self._releases = {
+            lent: each for lent, each in self._releases.items() if places.isdisjoint(lent)
+        }
+        self._releases[places] = release
+
+    @concurrent_endpoint
+    async def stop_hosts(self, hosts: HostMesh, gives_up: bool) -> None:
+        places = set(self._places_of(hosts))
+        if gives_up:
+            self._given_up |= places - {_OWN_PLACE}
+        meshes = [mesh for mesh in self._meshes if places & {self._places[proc] for proc in mesh}]
+        addresses = [(proc, PROC) for mesh in meshes for proc in mesh]
+        ended = [
+            self._releases.pop(lent) for lent in list(self._releases) if lent <= self._given_up
+        ]
+        await self._stop(addresses + self._tree.remove(addresses))
+        for release in ended:
+            await in_thread(release)
 
     @endpoint
     def spawn_procs(
@@ -71,6 +109,9 @@ class Controller(Actor):
         self._check_lives(owner)
         if twice := hosts.sizes.keys() & per_host.keys():
             raise ValueError(f"per_host: the hosts have a dimension {min(twice)!r}; rename yours")
+        places = self._places_of(hosts)
+        if self._given_up.intersection(places):
+            raise RuntimeError("these hosts were shut down; HostMesh.stop() would have kept them")
         candidates = itertools.chain([name], (f"{name}-{n}" for n in itertools.count(2)))
         name = next(each for each in candidates if each not in self._meshes.values())
         sizes = {**hosts.sizes, **per_host}
@@ -85,6 +126,7 @@ class Controller(Actor):
             "spawn_procs",
             name=name,
             hosts=hosts._region if hosts._beside is None else None,
+            pool=hosts._pool,
             beside=hosts._beside or services.MAIN_PROC,
             per_host=per_host if hosts._beside is None else sizes,
             # The last word is for people who read the process list.
@@ -95,6 +137,8 @@ class Controller(Actor):
             return None
         procs = dict(started)
         self._hosts.update(procs)
+        for rank, proc in enumerate(procs):
+            self._places[proc] = places[rank * len(places) // len(procs)]
         mesh = ProcMesh(Region.whole(sizes), tuple(procs))
         self._meshes[mesh._procs] = name
         self._tree.add(owner, mesh, name, [(proc, PROC) for proc in procs])
@@ -128,6 +172,13 @@ class Controller(Actor):
                 agents([proc]).report.broadcast(actor, failure)
         await self._stop(orphans)
 
+    def _places_of(self, hosts: HostMesh) -> list[Place]:
+        if hosts._beside is None:
+            return [(hosts._pool, index) for index in hosts._region.ranks()]
+        if hosts._beside not in self._places:
+            raise RuntimeError("the process that called this_host() has been stopped")
+        return [self._places[hosts._beside]]
+
     def _check_lives(self, owner: Address) -> None:
         if not self._tree.lives(owner):
             raise RuntimeError("an actor that is being stopped cannot spawn")
@@ -141,5 +192,6 @@ class Controller(Actor):
         self._meshes = {mesh: name for mesh, name in self._meshes.items() if procs.isdisjoint(mesh)}
         for proc in procs:
             self._hosts.pop(proc, None)
+            self._places.pop(proc, None)
         if procs:
             await in_thread(native.control, "stop_procs", procs=list(procs))

@@ -98,15 +98,32 @@ def default_bootstrap_cmd() -> BootstrapCommand:
 
 @dataclasses.dataclass(unsafe_hash=True, repr=False)
 class HostMesh(Mesh):
-    """Machines: some of the cluster's, or the one of the proc `_beside`."""
+    """Machines: some of a pool's, or the one of the proc `_beside`."""
 
     _beside: int | None
     _program: int = services.program_field()
+    _pool: str = ""  # the folder of a job's allocation, or empty for the command line's hosts
 
     @property
     def initialized(self) -> Future[bool]:
-        """Is ready at once, since `cluster_hosts` has waited for the hosts."""
+        """Is ready at once, since `cluster_hosts` or `state` has waited for the hosts."""
         return in_thread(lambda: True)
+
+    def stop(self) -> Future[None]:
+        """Stops every proc mesh that has a proc on these hosts. The hosts stay usable."""
+        services.check_program(self._program, self)
+        return controller().stop_hosts.call_one(self, False)
+
+    def shutdown(self) -> Future[None]:
+        """Works like `stop`, and gives the hosts up. A job ends once all its hosts are given up."""
+        services.check_program(self._program, self)
+        return controller().stop_hosts.call_one(self, True)
+
+    async def __aenter__(self) -> HostMesh:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.shutdown()
 
     def spawn_procs(
         self,

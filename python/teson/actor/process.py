@@ -97,6 +97,11 @@ def shutdown_context() -> Future[None]:
     return in_thread(_shut_down, _EXIT_SECONDS)
 
 
+def is_running() -> bool:
+    """Returns whether the runtime has started, and has not been shut down."""
+    return _is_started and not _is_ending
+
+
 def context() -> Context:
     """Returns the running actor. The main program counts as an actor without dimensions."""
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-HOSTS = "start the program with `teson run --nodes N` or `--hosts`, and call cluster_hosts()"
+HOSTS = "use teson.job, or `teson run --nodes N` or `--hosts` with cluster_hosts()"
 SETTINGS = "remove the call; see `teson run --help` for --listen, --encrypt and --heartbeat"
 _ALTERNATIVES = {
     "attach attach_to_workers hosts_from_config run_worker_loop_forever "
@@ -18,7 +18,6 @@ _ALTERNATIVES = {
     "returns_future": "use `async def`",
     "ProcId Uid host_mesh proc_id": "use this_proc(), this_host() and current_actor_name()",
     "abort kill stop": "call sys.exit() in an endpoint, or stop() on the actor or proc mesh",
-    "shutdown": "hosts are released when the program ends, or by shutdown_context()",
     "sync_workspace with_python_executable": "give all hosts the same code and Python",
     "proc_bind": "call os.sched_setaffinity in the actor's constructor",
 }

@@ -1,0 +1,66 @@
+#pragma once
+
+#include <cstddef>
+#include <functional>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "teson/actor/system.h"
+#include "teson/cluster/hosts/host_files.h"
+
+namespace teson::python {
+
+struct HostAgent {
+  actor::Host host;
+  actor::Actor<cluster::HostFiles> files;
+};
+
+/// What happens to new procs for a lost host while there is no spare.
+struct SparePolicy {
+  Duration timeout{};      ///< how long they wait for one
+  bool may_share = false;  ///< whether they then start on the other hosts of their mesh
+  std::string advice = "add --spares";  ///< how the user gets more spares
+};
+
+/// Decides which host stands behind each index of a pool. A spare takes the index of a lost
+/// or unhealthy host when procs are next started there, and keeps it. The caller locks.
+class HostPlaces {
+ public:
+  using Agents = std::vector<std::shared_ptr<HostAgent>>;
+
+  HostPlaces(std::size_t count, SparePolicy policy, std::function<void(const std::string&)> say)
+      : policy_(std::move(policy)), say_(std::move(say)), places_(count) {}
+
+  /// Adds a host that has passed its admission check. It takes the index `rank` if that is free,
+  /// and without a rank the indices go by the order of arrival.
+  void add(HostAgent agent, std::optional<std::size_t> rank);
+  /// Gives spares the indices of ranks that have not joined some seconds after the first one. Their
+  /// hosts were probably lost while no program was attached.
+  void replace_absent();
+  void set_unhealthy(const std::string& name) { unhealthy_.insert(name); }
+  void set_healthy(const std::string& name) { unhealthy_.erase(name); }
+  /// Returns whether every index has been given its first host.
+  bool is_complete() const;
+  /// Returns the host for each index of the region, or none at all while a spare is awaited.
+  Result<Agents> choose(const actor::Region& region);
+
+ private:
+  struct Place {
+    std::shared_ptr<HostAgent> agent;  ///< null until the first host has come
+    std::optional<Instant> waits_until{};
+  };
+  void replace_if_needed(std::size_t index);
+
+  const SparePolicy policy_;
+  const std::function<void(const std::string&)> say_;
+  std::vector<Place> places_;
+  std::optional<Instant> first_rank_joined_;
+  Agents spares_;
+  std::set<std::string> unhealthy_;
+};
+
+}  // namespace teson::python

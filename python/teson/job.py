@@ -1,7 +1,0 @@
-"""Tells a program that imported `monarch.job` what to use instead."""
-
-from teson.actor import unsupported
-
-
-def __getattr__(name: str) -> None:
-    unsupported.refuse(unsupported.HOSTS, name)

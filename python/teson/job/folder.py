@@ -1,0 +1,114 @@
+"""The folder of an allocation, which its hosts and all its programs share."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pathlib
+import secrets
+import shlex
+from collections.abc import Mapping
+from typing import Any
+
+from teson.program import PROGRAM
+
+from .spec import Saved, Spec, decode, encode, write_private
+from .variables import digests
+
+ALLOCATIONS = ".monarch/allocations"
+_LOG_LINES = 5
+
+
+class Folder:
+    """Holds these files. Only its owner may write there, since agents obey the attachment.
+
+    job.json           the specification
+    handle.json        how the launcher finds the agents again
+    variables.json     digests of the variables that the agents have inherited
+    batch              exists if the allocation runs its own program
+    host-N.version     what `teson --version` says on host N, once its agent has started
+    host-N.log, .pid   that agent's output, and outside SLURM its process number
+    lock, attachment   of the attached program (teson/cluster/hosts/allocation.h)
+    released           exists once the allocation is known to have ended
+    """
+
+    def __init__(self, path: str) -> None:
+        self.path = pathlib.Path(path)
+        self.name = self.path.name
+        status = self.path.stat()
+        if status.st_uid != os.geteuid() or status.st_mode & 0o022:
+            raise PermissionError(
+                f"'{path}' belongs to another user, or others can write there and so run code on "
+                "its hosts; expected a folder of your own with mode 700"
+            )
+        record = self.path / "job.json"
+        self.spec = decode(record.read_bytes(), f"'{record}'")[0].spec
+
+    @staticmethod
+    def create(parent: str, spec: Spec, is_batch: bool) -> Folder:
+        path = pathlib.Path(parent, ALLOCATIONS, secrets.token_hex(4))
+        path.mkdir(mode=0o700, parents=True)
+        if is_batch:
+            (path / "batch").touch()
+        write_private(path / "job.json", encode([Saved(spec, str(path))]))
+        return Folder(str(path))
+
+    @property
+    def is_batch(self) -> bool:
+        return (self.path / "batch").exists()
+
+    @property
+    def is_released(self) -> bool:
+        return (self.path / "released").exists() or not self.path.exists()
+
+    def mark_released(self) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            (self.path / "released").touch()
+            (self.path / "attachment").unlink()
+
+    @property
+    def handle(self) -> dict[str, Any]:
+        """Is empty until the launcher has set it."""
+        return self._read("handle.json")
+
+    def set_handle(self, **handle: object) -> None:
+        write_private(self.path / "handle.json", json.dumps(handle).encode())
+
+    @property
+    def inherited_digests(self) -> dict[str, str]:
+        return self._read("variables.json")
+
+    def set_inherited(self, variables: Mapping[str, str]) -> None:
+        write_private(self.path / "variables.json", json.dumps(digests(variables)).encode())
+
+    def agent_command(self, rank: str, *options: str) -> str:
+        """Returns a shell command that ends by executing an agent. `rank` may be a variable."""
+        teson, path = shlex.quote(str(PROGRAM)), shlex.quote(str(self.path))
+        return (
+            f"exec >>{path}/host-{rank}.log 2>&1; {teson} --version >{path}/host-{rank}.version; "
+            f"exec {teson} host --join {path} --rank {rank} --give-up {self.spec.idle_timeout} "
+            + shlex.join(options)
+        )
+
+    def agent_versions(self) -> dict[int, str]:
+        """Returns the version of each agent that has started, by rank."""
+        found = {
+            int(file.stem.removeprefix("host-")): file.read_text(errors="replace").strip()
+            for file in self.path.glob("host-*.version")
+        }
+        return {rank: version for rank, version in found.items() if version}
+
+    def last_output(self, rank: int) -> str:
+        """Returns the end of an agent's log, for the end of an error message."""
+        log = self.path / f"host-{rank}.log"
+        with contextlib.suppress(OSError):
+            if lines := log.read_text(errors="replace").splitlines()[-_LOG_LINES:]:
+                return "\n  ".join([f"\nThe last lines of '{log}':", *lines])
+        return ""
+
+    def _read(self, name: str) -> dict[str, Any]:
+        try:
+            return dict(json.loads((self.path / name).read_bytes()))
+        except FileNotFoundError:
+            return {}

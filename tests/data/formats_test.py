@@ -108,6 +108,20 @@ def test_conversations_are_read_from_every_container(case):
         assert found == expected, (name, found)
 
 
+def test_each_instance_of_self_instruct_gets_the_instruction(case):
+    words = [{"input": "cat", "output": "chat"}, {"input": "dog", "output": "chien"}]
+    records = [
+        {"instruction": "Translate.", "instances": words},
+        {"id": 7, "instruction": "Name a planet.", "instances": [{"input": "", "output": "Mars"}]},
+    ]
+    corpus = write_lines(case.folder / "instances.jsonl", records)
+    pairs = {"Translate.\n\ncat": "chat", "Translate.\n\ndog": "chien", "Name a planet.": "Mars"}
+    expected = [chatml(("user", q), ("assistant", f"⟦{a}")) for q, a in pairs.items()]
+    rows, said = prepare(case, corpus)
+    assert shown(case, rows) == sorted(expected)
+    says(said, "3 × Alpaca instructions", "not 'id' beside it", "data.ignore_fields")
+
+
 def test_every_form_of_record_is_recognised(case):
     system, question, answer = ("system", "s"), ("user", "q"), ("assistant", "⟦a")
     call = {"id": "1", "function": {"name": "f", "arguments": '{"x": 1}'}}

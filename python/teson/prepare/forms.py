@@ -16,6 +16,8 @@ MESSAGE_FIELDS = ("messages", "conversations", "conversation")
 PROMPT_FIELDS = ("instruction", "prompt", "question", "query", "problem", "input")
 ANSWER_FIELDS = ("output", "completion", "response", "solution", "answer")
 WRAPPER_FIELDS = ("data", "train", "rows", "records", "examples", "instances", "items", "samples")
+# Beside a wrapper's list, these belong to each of its records.
+_SHARED_FIELDS = ("instruction", "system", "system_prompt")
 # These say what to learn, even of a plain text. teson/data/json_lines.cpp knows them too.
 _TARGET_FIELDS = {
     *("input_ids", "labels", "loss_mask", "completion_mask", "assistant_masks"),
@@ -120,14 +122,24 @@ class Forms:
         )
 
     def unwrap(self, value: Any) -> list[Any]:
-        """The records in a wrapper such as {"data": […]}, or else the value itself."""
+        """The records in a wrapper such as {"data": […]}, or else the value itself.
+
+        Self-Instruct's format has one instruction beside its instances, and each gets it."""
         if isinstance(value, dict) and not self.recognises(value):
             name = _first(WRAPPER_FIELDS, value)
             if isinstance(value.get(name), list) and not _holds_messages(value[name]):
-                if others := [other for other in value if other != name]:
-                    self._notes.warn(f"only '{name}' is read, not {_names(others)} beside it")
-                return list(value[name])
+                return self._records_in(value, name)
         return [value]
+
+    def _records_in(self, wrapper: Record, name: str) -> list[Any]:
+        others = [key for key in wrapper if key != name and key.lower() not in self._ignored]
+        shared = {key.lower(): wrapper[key] for key in others if key.lower() in _SHARED_FIELDS}
+        if unread := [key for key in others if key.lower() not in shared]:
+            self._notes.warn(
+                f"only '{name}' is read, not {_names(unread)} beside it; copy what the model "
+                "needs into each record, and list the rest in data.ignore_fields"
+            )
+        return [shared | each if isinstance(each, dict) else each for each in wrapper[name]]
 
     def sample_of(self, value: Any) -> Sample:
         if isinstance(value, (str, list)):

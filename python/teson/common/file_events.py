@@ -59,14 +59,14 @@ def muted() -> Iterator[None]:
 
 
 def announce(event: FileEvent) -> None:
-    if is_muted() or not _holds_data(event.path):
+    if is_muted() or not holds_data(event.path):
         return
     with muted():
         for listener in _listeners:
             listener(event)
 
 
-def _holds_data(path: str) -> bool:
+def holds_data(path: str) -> bool:
     """Locks and bytecode are left alone, since other processes use them too."""
     if path.startswith(("/proc/", "/sys/", "/dev/")):
         return path.startswith("/dev/shm/")

@@ -29,10 +29,12 @@ PYTHON = Dependency(
         "sys": "_getframe _current_frames",
         "builtins": "open=",
         "io": "open=",
-        "tempfile": "gettempdir=",
+        "tempfile": "gettempdir= mkdtemp= _mkstemp_inner=",
         "os:_Environ": "__setitem__=",
         "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate= "
-        "mkdir= execvp= execvpe=",
+        "mkdir= execvp= execvpe= stat= lstat= access= readlink= listdir= scandir= chmod= utime= "
+        "chown= listxattr= getxattr= setxattr=",
+        "tarfile": "bltn_open=",
         "shutil": "rmtree=",
         "http.client:HTTPResponse": "read=",
         "subprocess": "run= call=",
@@ -41,6 +43,8 @@ PYTHON = Dependency(
         "threading": "_shutdown",
     },
 )
+BZ2 = PYTHON._replace(names={"bz2": "_builtin_open="})  # A Python may be built without it.
+OLD_PATHLIB = "_normal_accessor"  # Python 3.11 has dropped this object.
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 TORCH = Dependency(
     "torch",

@@ -23,6 +23,7 @@ from .main_process import rank_variables
 from .preflight import package_of
 from .runtime import notes, process, read_only, undo_log
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
+from .runtime.one_writer import writer
 from .runtime.results import Results
 from .runtime.settings import watch_job_files
 
@@ -68,6 +69,7 @@ def _adapt(worker: process.Process) -> None:
         adapt_gpu_libraries()
     adapt_libraries(settings["train.seed"], settings["cluster.shards"] > 1)
     _follow_exit(worker)
+    writer.adapt_tempfile()
     package = package_of(_command(worker))
     rank_variables.install(package)
     run_launched_scripts_here(package)
@@ -114,6 +116,7 @@ def main() -> None:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
         else:
             worker.results = Results(worker.settings["run_dir"], not worker.is_first_try)
+            writer.current = writer.Writer(worker.settings["run_dir"], worker.warn)
             file_events.listen(undo_log.note)
             file_events.listen(worker.appends.note)
         command = worker.settings["script.command"] = _command(worker)

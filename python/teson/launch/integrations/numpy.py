@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import mmap
+from typing import Any
 
+from teson.common.file_events import muted
 from teson.launch.compat import NUMPY, Original
 from teson.launch.runtime import mappings, private_copies
+from teson.launch.runtime.one_writer import writer
 from teson.launch.runtime.repeats import is_spared
 
 
@@ -13,8 +16,12 @@ def adapt() -> None:
     """Keeps repeated code from changing a file through a mapping."""
 
     @NUMPY.wrap("numpy:memmap.__new__")
-    def map_file(original: Original, *arguments: object, **keywords: object) -> object:
-        array = original(*arguments, **keywords)
+    def map_file(
+        original: Original, cls: type, filename: Any, *others: object, **keywords: object
+    ) -> object:
+        if writer.current and writer.current.diverts(filename):
+            return _map_on_follower(writer.current, original, cls, filename, *others, **keywords)
+        array = original(cls, filename, *others, **keywords)
         if "+" in array.mode and is_spared(array.filename):
             mappings.detached[id(array)] = array
             # With mode "w+" or a private copy, NumPy's `open` has already been diverted to another
@@ -22,3 +29,19 @@ def adapt() -> None:
             if array.mode == "r+" and not private_copies.find(array.filename):
                 mappings.remap(array, mmap.MAP_PRIVATE)
         return array
+
+
+def _map_on_follower(
+    role: writer.Writer, original: Original, cls: type, filename: Any, *others: Any, **keywords: Any
+) -> object:
+    """Maps a private file. A real file may be huge, so it gets a private mapping and no copy."""
+    mode = others[1] if len(others) > 1 else keywords.get("mode", "r+")
+    if mode in ("r+", "readwrite") and role.file_to_read(filename) is filename:
+        with muted():
+            array = original(cls, filename, *others, **keywords)
+            mappings.remap(array, mmap.MAP_PRIVATE)
+    else:
+        array = original(cls, filename, *others, **keywords)
+    if "+" in array.mode:
+        role.attach_later(array)
+    return array

@@ -7,9 +7,8 @@ from typing import Any
 from teson.common.mapped_file import write_safetensors
 from teson.launch import FilePath
 from teson.launch.compat import SAFETENSORS, Original
-from teson.launch.runtime import private_copies
-from teson.launch.runtime.read_only import write_natively
-from teson.launch.state.values import dense
+from teson.launch.runtime.read_only import path_to_read, write_natively
+from teson.launch.state.values import dense, tensor_bytes
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 
@@ -22,11 +21,15 @@ def adapt(is_sharded: bool) -> None:
     def save_file(
         save: Original, tensors: object, filename: FilePath, *rest: object, **options: object
     ) -> None:
-        write_natively(filename, lambda file: save(tensors, file, *rest, **options))
+        write_natively(
+            filename,
+            lambda file: save(tensors, file, *rest, **options),
+            lambda: tensor_bytes(tensors),
+        )
 
     @SAFETENSORS.wrap("safetensors.torch:load_file")
     def load_file(load: Original, filename: FilePath, *rest: object, **options: object) -> object:
-        return load(private_copies.find(filename) or filename, *rest, **options)
+        return load(path_to_read(filename), *rest, **options)
 
 
 def _adapt_to_shards() -> None:

@@ -19,8 +19,9 @@ from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency, Original
 from teson.launch.main_process.guards import plain
-from teson.launch.runtime import private_copies, process
-from teson.launch.runtime.read_only import write_natively
+from teson.launch.runtime import process
+from teson.launch.runtime.read_only import path_to_read, write_natively
+from teson.launch.state.values import tensor_bytes
 
 from .ranks import adapt_distributed
 
@@ -57,12 +58,14 @@ def adapt(seed: int, is_sharded: bool) -> None:
 
 def _save(original: Original, obj: object, f: Any, *others: object, **keywords: object) -> None:
     """Wraps `torch.save`. The parameters keep torch's names, since a script may pass keywords."""
-    write_natively(f, lambda file: original(plain(obj), file, *others, **keywords))
+    write_natively(
+        f, lambda file: original(plain(obj), file, *others, **keywords), lambda: tensor_bytes(obj)
+    )
 
 
 def _load(original: Original, f: object, *others: object, **keywords: object) -> object:
     """Lets `torch.load` find a private copy. With `mmap`, `torch.load` bypasses Python's `open`."""
-    return original(private_copies.find(f) or f, *others, **keywords)
+    return original(path_to_read(f), *others, **keywords)
 
 
 def journal_loaders(library: Dependency, path: str) -> None:

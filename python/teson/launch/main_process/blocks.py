@@ -97,7 +97,8 @@ def _classify(syntax: _Syntax, frame: FrameType, kept: Collection[object]) -> Gu
     if found == {Effect.WAITS}:
         return GuardedBlock(Kind.BARRIER)
     for call in calls_that(Effect.NEEDS_ALL):
-        return GuardedBlock(Kind.EVERYWHERE, reason=f"all workers must call {_called(call)}()")
+        reason = f"all workers must call {_called(call)}()"
+        return GuardedBlock(Kind.EVERYWHERE, syntax.block.lines, reason)
 
     folders = (call for call in calls_that(Effect.MAKES_FOLDER) if call in syntax.own_calls)
     unknown = frozenset(call.lineno for call in syntax.own_calls if not effects.get(call))
@@ -137,7 +138,7 @@ def _read_statement(file: str, line: int) -> _Syntax | GuardedBlock | None:
     loops = [node for node in path[path.index(scope) :] if isinstance(node, (ast.For, ast.While))]
     jumps = set(_jumps(statement))
     if jumps - {"Continue" if loops else "exit" if scope is tree else "Return"}:
-        return GuardedBlock(Kind.EVERYWHERE, reason="it leaves a loop or the script")
+        return GuardedBlock(Kind.EVERYWHERE, _lines(statement), "it leaves a loop or the script")
     last: Any = (loops[-1] if loops else scope).body[-1] if jumps else statement
     lines = range(statement.lineno, last.end_lineno + 1)
     if any(node.lineno in lines for node in nodes_in(scope, *_YIELDS)):

@@ -21,9 +21,8 @@ from typing import TYPE_CHECKING, Any, Callable
 from teson.launch import ProcessRole
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
-from teson.launch.runtime.repeats import sparing
 
-from . import turns
+from . import files, turns
 from .blocks import GuardedBlock, Kind, find_block
 
 if TYPE_CHECKING:
@@ -34,8 +33,8 @@ _WITH_ZERO = re.compile(r"(?i)rank\S*[])] ?[=!]= ?0\b|\b0\W+-1|-1\W+0\b")
 _VARIABLE_WITH_ZERO = re.compile(r"([\w.]+) ?[=!]= ?0\b")
 _AT_LEAST_ONE = re.compile(r">= ?1\b|\b1 ?<=")
 _TRUE_EVERYWHERE = (
-    "is true on every worker, since {}. If a part of its block must run only once, put that part "
-    "under a separate guard or into job.once()"
+    "is true on every worker, since {}. If a part of its block must run only once, as an upload "
+    "must, put that part under another guard outside this block, or into job.once()"
 )
 _NOT_REPEATED = (
     "is skipped by the other workers, but {}; if training depends on that, "
@@ -192,6 +191,8 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     if needs_all or block.kind == Kind.EVERYWHERE:
         if block.reason:
             _explain(frame, block.reason, location(frame))
+        if runner and block.lines:
+            _enter_everywhere(frame, block, runner)
         return True
     if block.kind == Kind.BARRIER:
         if _between_barriers:
@@ -209,6 +210,18 @@ def _explain(frame: FrameType, reason: str, place: str, text: str = _TRUE_EVERYW
         print(f"teson: the guard at {place} {text.format(reason)}")
 
 
+def _enter_everywhere(frame: FrameType, block: GuardedBlock, runner: StepRunner) -> None:
+    """Enters a block that all workers run as if it had no guard, except that one worker writes."""
+    if not (role := files.everywhere(runner)):
+        return
+    stack = ExitStack()
+    stack.enter_context(role)
+    # A block that begins to train is the script itself from then on.
+    stack.callback(setattr, runner, "share_guarded_block", runner.share_guarded_block)
+    runner.share_guarded_block = stack.close
+    _close_after(frame, block, stack, on_line=lambda: None)
+
+
 def _enter(
     frame: FrameType, block: GuardedBlock, per_host: bool, runner: StepRunner | None
 ) -> bool:
@@ -216,15 +229,15 @@ def _enter(
     has_joined = runner and runner.script.has_joined
     has_effects = block.kind != Kind.LOGS
     others_wait = has_effects and not turns.is_in_loop(runner)
+    place = location(frame)
     stack = ExitStack()
-    is_main = stack.enter_context(turns.turn(per_host, waits=has_effects))
+    is_main = stack.enter_context(turns.turn(per_host, waits=has_effects, guard=place))
     # A folder's name may contain the time, so each worker creates its own folders.
     for call in () if is_main or has_joined else block.folders:
         with suppress(Exception):
             eval(call, frame.f_globals, frame.f_locals)
 
     # The main process leaves this note if it sees the block do what all workers need.
-    place = location(frame)
     note = notes.path_of((place, block.calls, others_wait), per_session=False)
     is_noted = note.exists() if others_wait else _was_noted(note)
     is_repeated = bool(block.reason) or is_noted
@@ -242,6 +255,8 @@ def _enter(
     def share() -> None:
         on_change("it trains")
         stack.close()
+        if runner:  # An enclosing block ends too.
+            runner.share_guarded_block()
 
     def on_line() -> None:
         if watch:
@@ -252,8 +267,7 @@ def _enter(
     watch = None
     if is_repeated:
         on_line()
-        existed = functools.cache(lambda path: not is_main and os.path.exists(path))
-        stack.enter_context(sparing(existed, is_guarded=True))
+        stack.enter_context(files.repeated(runner, is_main, others_wait))
     elif runner and is_main:
         from .watching import BlockWatch
 
@@ -261,6 +275,8 @@ def _enter(
         is_watched = others_wait or (runner.workers.count > 1 and _may_change_state(frame, block))
         watch = BlockWatch(runner, frame, block.tests, note, on_change if is_watched else None)
         stack.enter_context(watch)
+        if has_effects and not others_wait:
+            stack.enter_context(files.alone(runner))
     if runner and others_wait:
         runner.share_guarded_block = share
     stack.enter_context(answering(is_main or is_repeated))
@@ -287,13 +303,15 @@ def _close_after(
         if event == "exception":
             raised = None if argument[0] in (StopIteration, SystemExit) else RuntimeError()
         elif event == "return" or (frame.f_lineno or block.lines[0]) not in block.lines:
-            sys.settrace(outer[0])
-            frame.f_trace = outer[1]
             stack.__exit__(type(raised) if raised else None, raised, None)
+            if outer[1]:  # An enclosing block may end here too.
+                outer[1](frame, event, argument)
         else:
             if block.catches:
                 raised = None
             on_line()
 
+    stack.callback(sys.settrace, outer[0])
+    stack.callback(setattr, frame, "f_trace", outer[1])
     frame.f_trace = follow
     sys.settrace(lambda *_: None)

@@ -72,11 +72,12 @@ def barrier() -> None:
 
 
 @contextmanager
-def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
+def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -> Iterator[bool]:
     """Yields whether this worker is to run the block, in which the job's calls stay local.
 
     With `waits`, the other workers wait for the block's end, except within the job's loops. If
-    `per_host` is set too, and the workers have not joined yet, one worker of each host runs it."""
+    `per_host` is set too, and the workers have not joined yet, one worker of each host runs it.
+    `guard` is the place of the script's guard, for messages."""
     runner = runner_if_any()
     key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
 
@@ -90,7 +91,7 @@ def turn(per_host: bool = False, waits: bool = True) -> Iterator[bool]:
             stack.callback(wait_for_shards, runner.sharding)
         is_main = stack.enter_context(_choice(runner, key, waits))
         if runner:
-            stack.enter_context(runner.in_guarded_block(is_main))
+            stack.enter_context(runner.in_guarded_block(is_main, guard))
         output = process.worker().output
         with output.aside() if is_main else output.item(is_audit=True):
             yield is_main
@@ -115,6 +116,13 @@ def is_in_loop(runner: StepRunner | None) -> bool:
     return runner is not None and len(runner.script.position.frames) > 1 and not runner.is_local
 
 
+def leads(runner: StepRunner) -> bool:
+    """Whether this worker is the main process where no other worker waits."""
+    if not runner.is_live:
+        return False
+    return runner.workers.leads if runner.workers.has_leader else process.worker().is_first_worker
+
+
 def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
     """Returns a context that yields whether this worker is the main process.
 
@@ -126,7 +134,7 @@ def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractCont
         # This worker only repeats a part of the script that the run has been through.
         return nullcontext(False)
     if not waits or is_in_loop(runner):
-        return nullcontext(runner.workers.leads if runner.workers.has_leader else is_first)
+        return nullcontext(leads(runner))
     return _on_leader(runner)
 
 

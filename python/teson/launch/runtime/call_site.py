@@ -82,6 +82,12 @@ def location(frame: FrameType) -> str:
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
+def script_location() -> str:
+    """Returns the `location` of the script's innermost frame, or else that of the `caller`."""
+    frames = (frame for frame, _ in traceback.walk_stack(caller()) if not is_internal(frame))
+    return location(next((f for f in frames if is_user_file(f.f_code.co_filename)), caller()))
+
+
 def source_line(frame: FrameType) -> str:
     """Returns the code that the frame is running, without a comment."""
     return linecache.getline(frame.f_code.co_filename, frame.f_lineno).partition("#")[0].strip()

@@ -1,18 +1,19 @@
 """Intercepts Python's functions that open, remove and rename files.
 
-A replay (read_only.py), repeated code (repeats.py) and a trial (open_logs.py) each decide what
-becomes of such a call. Interceptions may nest, and the innermost wrapper sees a call first. Code
-that only needs to observe changes uses common/file_events.py.
+A replay (read_only.py), repeated code (repeats.py), a guarded block (one_writer/) and a trial
+(open_logs.py) each decide what becomes of such a call. Interceptions may nest, and the innermost
+wrapper sees a call first. Code that only needs to observe changes uses common/file_events.py.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+import pathlib
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from teson.launch.compat import PYTHON, Original
+from teson.launch.compat import OLD_PATHLIB, PYTHON, Original
 
 _CHANGES = "shutil:rmtree os:remove os:unlink os:rmdir os:link os:symlink os:rename os:replace"
 
@@ -29,9 +30,27 @@ def intercepting(
     if on_change:
         wrappers |= dict.fromkeys(_CHANGES.split(), on_change)
     wrappers |= {f"os:{name}": wrapper for name, wrapper in in_os.items()}
+    with patching(wrappers):
+        yield
+
+
+@contextmanager
+def patching(wrappers: Mapping[str, Original]) -> Iterator[None]:
+    """Wraps functions by "module:name", and updates the standard library's references to them."""
+    # Before Python 3.11, pathlib calls the functions through this object.
+    accessor = getattr(pathlib, OLD_PATHLIB, None)
     with ExitStack() as stack:
         for path, wrapper in wrappers.items():
+            original = PYTHON.original(path)
             stack.enter_context(PYTHON.wrapping(path, wrapper))
+            patched = PYTHON.original(path)
+            if original in os.supports_follow_symlinks:  # `shutil.copystat` looks there.
+                os.supports_follow_symlinks.add(patched)
+                stack.callback(os.supports_follow_symlinks.discard, patched)
+            for name in dir(accessor) if accessor else ():
+                if getattr(accessor, name) is original:
+                    setattr(accessor, name, patched)
+                    stack.callback(setattr, accessor, name, original)
         yield
 
 

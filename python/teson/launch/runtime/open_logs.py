@@ -59,6 +59,15 @@ class OpenLogs:
                 if is_repeating:
                     self._silence.enter_context(silenced(log))
 
+    @contextmanager
+    def without_appends(self) -> Iterator[None]:
+        """Discards what the block writes to logs in append mode, where each line would repeat."""
+        with ExitStack() as stack:
+            for log in logs_among(list(self._offsets)):
+                if fcntl.fcntl(log, fcntl.F_GETFL) & os.O_APPEND:
+                    stack.enter_context(silenced(log))
+            yield
+
     def align(self) -> list[str]:
         """Seeks to each log's end. Returns the names of logs where this worker overwrote text."""
         damaged = []

@@ -10,6 +10,7 @@ import io
 import json
 import os
 import shlex
+import sys
 import threading
 import time
 import traceback
@@ -73,6 +74,11 @@ class Process:
         self.may_not_fit = self.is_first_try = not others_train.value
         self.is_first_worker = self.is_first_try and replica.value == self.shard == 0
         self.output.move_on(0, 0, leads=self.is_first_worker)
+
+    def warn(self, text: str) -> None:
+        """Shows a warning that no other worker has."""
+        with self.output.aside():
+            print(f"teson: {text}", file=sys.stderr)
 
     def fail(self, error: BaseException) -> NoReturn:
         """Reports `error` and ends the process. The run ends too, unless a restart might help."""

@@ -20,6 +20,7 @@ from teson.launch.compat import PYTHON, Original
 from . import private_copies
 from .call_site import is_scripts_call
 from .interception import intercepting, paths_in
+from .one_writer import writer
 from .repeats import is_spared
 
 _WRITING = os.O_WRONLY | os.O_RDWR
@@ -56,10 +57,14 @@ def call(function: Callable[[], Any]) -> Any:
         _depth -= 1
 
 
-def write_natively(path: FilePath, write: Callable[[Any], None]) -> None:
+def write_natively(path: FilePath, write: Callable[[Any], None], size: Callable[[], int]) -> None:
     """Calls `write`, which bypasses Python's `open`, with the path that it may write to.
 
-    That path is `path` or a copy. For a spared file that needs no copy, the call is skipped."""
+    That path is `path` or a copy. For a spared file that needs no copy, the call is skipped.
+    `size` estimates the file's bytes."""
+    if writer.current and writer.current.diverts(path):
+        writer.current.write_privately(path, write, size())
+        return
     if is_spared(path):
         if copy := private_copies.make(path):
             write(copy)
@@ -68,7 +73,15 @@ def write_natively(path: FilePath, write: Callable[[Any], None]) -> None:
         path = _copy_of(path)
     elif isinstance(path, (str, os.PathLike)):
         announce(FileEvent(Change.WRITE, os.path.realpath(path)))
-    write(path)
+    with writer.current.writing(path) if writer.current else contextlib.nullcontext():
+        write(path)
+
+
+def path_to_read(path: Any) -> Any:
+    """Returns where code that bypasses Python's `open` finds this worker's version of a file."""
+    if writer.current:
+        path = writer.current.file_to_read(path)
+    return private_copies.find(path) or path
 
 
 def _is_protected(path: object) -> bool:

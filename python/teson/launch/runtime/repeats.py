@@ -1,9 +1,10 @@
 """Keeps code that a worker runs again from changing the files of the code's first run.
 
-Such code is a guarded block that the other workers repeat, and all code that a restarted worker
-runs on its way to the saved step. The files that this code must not change are *spared*: writes are
-diverted, and removals and renames are skipped. Undoing the changes later would not be enough, since
-other workers are using the files meanwhile.
+Such code is a guarded block that the other workers repeat before the training, and all code that a
+restarted worker runs on its way to the saved step. The files that this code must not change are
+*spared*: writes are diverted, and removals and renames are skipped. Undoing the changes later would
+not be enough, since other workers are using the files meanwhile. New files are written, since they
+set the worker up. For later guarded blocks, see one_writer/.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
             stream = original(file, mode, *others, **keywords)
         if is_diverted or is_guarded:
             # In a replay, the stream's name is a copy in the scratch folder, and not `file`.
-            _shared[stream] = os.path.abspath(stream.name)
+            share(stream, os.path.abspath(stream.name))
         if is_diverted and "w" in mode and not is_guarded:
             open_logs.reopened.add(stream)
         return stream
@@ -83,9 +84,9 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
                 os.remove(arguments[0])  # The temporary source goes, unless it is spared too.
 
     with ExitStack() as stack:
-        _redirect_shared(rule)
+        redirect_shared(rule)
         # Callbacks run in reverse, so the next two callbacks see only the enclosing blocks' rules.
-        stack.callback(_redirect_shared, is_spared)
+        stack.callback(redirect_shared, is_spared)
         stack.callback(mappings.attach, is_spared)
         _rules.append(rule)
         stack.callback(_rules.remove, rule)
@@ -99,7 +100,27 @@ def _copy_privately(source: FilePath, target: FilePath) -> None:
         shutil.copyfile(source, target)  # The target's `open` is diverted to the copy.
 
 
-def _redirect_shared(rule: PathRule) -> None:
+def share(stream: IO[Any], path: str) -> None:
+    """Lets a stream that outlives its block append to the real file at `path`."""
+    _shared[stream] = path
+
+
+def flush_shared() -> None:
+    for stream in _shared:
+        if not stream.closed:
+            stream.flush()
+
+
+def create_shared() -> None:
+    """Creates the real files that only this worker has open, as one with the time in its name."""
+    for stream, name in _shared.items():
+        if not stream.closed and os.fstat(stream.fileno()).st_nlink == 0:
+            os.makedirs(os.path.dirname(name), exist_ok=True)
+            os.close(os.open(name, os.O_WRONLY | os.O_CREAT, 0o666))
+    redirect_shared(is_spared)
+
+
+def redirect_shared(rule: PathRule) -> None:
     """Diverts the open files that `rule` selects, and points all other open files at real files."""
     for stream, name in _shared.items():
         if not stream.closed and os.path.exists(name):

@@ -84,6 +84,17 @@ def leaves_of(value: object) -> list[Any]:
     return leaves
 
 
+def tensor_bytes(value: object) -> int:
+    """Returns the size of the tensors in nested containers, or of a module's parameters."""
+    if isinstance(value, torch.Tensor):
+        return value.numel() * value.element_size()
+    if isinstance(value, torch.nn.Module):
+        value = list(value.parameters())
+    elif isinstance(value, dict):
+        value = list(value.values())
+    return sum(map(tensor_bytes, value)) if isinstance(value, (list, tuple)) else 0
+
+
 def is_data(value: Any) -> bool:
     """Whether a value can be saved as a copy.
 

@@ -7,7 +7,7 @@ import os
 import random
 import sys
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Callable
@@ -18,6 +18,7 @@ from teson.common.devices import open_device, tensor_at
 from teson.launch import Refusal
 from teson.launch.runtime import native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
+from teson.launch.runtime.one_writer import writer
 from teson.launch.runtime.open_logs import OpenLogs
 from teson.launch.runtime.process import (
     Process,
@@ -230,6 +231,10 @@ class Quorum(Workers):
         return self.sharding.group.barrier(value) if self.sharding else [value]
 
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
+        with writer.current.in_round(self._rounds + 1) if writer.current else nullcontext():
+            return self._run_natively(round_, digests)
+
+    def _run_natively(self, round_: Round, digests: list[int]) -> list[bytes]:
         """Passes a round to the native side, and returns the items' results.
 
         The native side calls the `on_` methods below, and handles lost peers before returning."""
@@ -281,6 +286,9 @@ class Quorum(Workers):
         self._process.appends.end_stretch()
         self._barrier()
 
+    def without_appends(self) -> AbstractContextManager[None]:
+        return self._logs.without_appends()
+
     def report_validation_loss(self, loss: float) -> None:
         self._library.teson_script_validation_loss(loss)
 
@@ -310,6 +318,8 @@ class Quorum(Workers):
         self._process.is_following = status.follows
         self.rehearses = status.rehearses
         self._process.output.move_on(status.incarnation, self._rounds, self.leads)
+        if writer.current and self.has_leader:
+            writer.current.set_leads(self.leads and not self.rehearses)
         for listener in self._process.leader_listeners if self.has_leader else ():
             listener(self.leads and not self.rehearses)
 
@@ -461,6 +471,8 @@ class Quorum(Workers):
         if self.rehearses:
             self._process.output.is_replaying = False
         self._logs.flush(is_repeating=False)
+        if writer.current:
+            writer.current.drop()
         run_exit_handlers()
 
     def on_flip_bit(self, key: int) -> None:

@@ -174,6 +174,10 @@ class Workers:
         """Surrounds items that are computed again, whose output is not shown."""
         return nullcontext()
 
+    def without_appends(self) -> AbstractContextManager[None]:
+        """Surrounds a block in which the main process appends the same lines to the open logs."""
+        return nullcontext()
+
     def end(self) -> None:
         """The script has ended."""
 

@@ -51,6 +51,8 @@ class StepRunner:
         self.sharding = sharding
         self.registry = StateRegistry(self._prepare)
         self.script = ScriptState(workers, self.registry)
+        if sharding:
+            sharding.group.name_of = self._name_of
         self._mode = Mode.SCRIPT
         self._is_checked = False  # whether the registry was checked since its last addition
         self.is_in_item = False  # No other worker runs this code.
@@ -92,6 +94,11 @@ class StepRunner:
                 self.sharding.place({"a tensor": module})
             else:
                 self.sharding.place_module(module, layers)
+
+    def _name_of(self, storage: object) -> str | None:
+        """Returns the name of the kept tensor that has this sharded storage."""
+        tensors = self.registry.tensors().items()
+        return next((name for t, name in tensors if getattr(t, "backing", None) is storage), None)
 
     def _prepare(self, kept: Any) -> None:
         """Makes a newly kept object ready for several workers."""
@@ -222,16 +229,20 @@ class StepRunner:
         return found
 
     @contextmanager
-    def in_guarded_block(self, is_main: bool) -> Iterator[None]:
-        """Surrounds a guarded block, which may read sharded weights. Only `is_main` saves."""
+    def in_guarded_block(self, is_main: bool, guard: str | None) -> Iterator[None]:
+        """Surrounds a guarded block, which may read sharded weights. Only `is_main` saves.
+
+        `guard` is the place of the script's guard, for messages."""
         outer = self._mode
+        share_outer = self.share_guarded_block
         self._mode = Mode.ALONE if is_main else Mode.REPEATING
+        self.share_guarded_block = lambda: None
         try:
-            with self.sharding.group.reading() if self.sharding else nullcontext():
+            with self.sharding.group.reading(guard) if self.sharding else nullcontext():
                 yield
         finally:
             self._mode = outer
-            self.share_guarded_block = lambda: None
+            self.share_guarded_block = share_outer
 
     @contextmanager
     def locally(

@@ -24,6 +24,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from teson.common.transfers import Transfers, buffer_for
 from teson.launch import Refusal
+from teson.launch.runtime.call_site import script_location
 
 from .layouts import Geometry
 from .schedule import Agreement, Request, Schedule
@@ -114,6 +115,8 @@ class ShardGroup:
         self.storages = weakref.WeakValueDictionary()
         self._wave: Wave | None = None
         self._may_diverge = False
+        self._guard: str | None = None  # the place of the guard whose block is running
+        self.name_of: Callable[[ShardedStorage], str | None] = lambda _: None  # for messages
         self._native = native
         self._check = check
         self._made = 0
@@ -170,13 +173,31 @@ class ShardGroup:
             self._may_diverge = False
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Surrounds code of this worker alone. As in an item, it can only read sharded tensors."""
+    def reading(self, guard: str | None = None) -> Iterator[None]:
+        """Surrounds code of this worker alone. As in an item, it can only read sharded tensors.
+
+        `guard` is the place of the guard whose block the code is."""
+        self._guard = guard
         self._wave = Wave(lambda part: self.fetch([part])[part], lambda _: None, None)
         try:
             yield
         finally:
-            self._wave = None
+            self._wave = self._guard = None
+
+    def written_alone(self, storage: ShardedStorage) -> Refusal:
+        """Returns the error for code that changes `storage` although it can only read it."""
+        name = self.name_of(storage)
+        tensor = f"the sharded parameter `{name}`" if name else "a sharded parameter"
+        if self._guard:
+            return Refusal(
+                f"the block of the guard at {self._guard} changes {tensor} at {script_location()}, "
+                "but under --shards a guarded block can only read weights. Move the change out of "
+                "the guard, so that all workers make it"
+            )
+        return Refusal(
+            f"an item or job.once() changes {tensor} at {script_location()}, on one worker only; "
+            "return what the change needs, and make it after the call"
+        )
 
     def reader(self, parts: Sequence[StorageRef]) -> Callable[[StorageRef], torch.Tensor]:
         """Returns a function that gives the bytes of any of `parts`, prefetched in a wave."""

@@ -7,10 +7,8 @@ from typing import Any, Callable
 
 import torch
 
-from teson.launch import Refusal
-
 from .saved_hooks import active_hooks
-from .sharded_tensor import WRITTEN_IN_ITEM, ShardedTensor, full_tensor
+from .sharded_tensor import ShardedTensor, full_tensor
 
 
 class _Gather(torch.autograd.Function):
@@ -43,7 +41,7 @@ def call_gathered(graph: Callable[..., Any], *arguments: Any, frees: bool, compa
         if is_same and not values._version:
             continue
         if tensor.backing.group.in_wave:
-            raise Refusal(WRITTEN_IN_ITEM)
+            raise tensor.backing.group.written_alone(tensor.backing)
         tensor.detach().copy_(values.detach())  # All workers have made this change.
     return result
 

@@ -40,10 +40,6 @@ from .sliced import runs_by_slice
 _aten = torch.ops.aten
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
-WRITTEN_IN_ITEM = (
-    "an item or job.once() changes a sharded parameter on one worker only; return what the change "
-    "needs, and make it after the call"
-)
 # These gathered copies keep `data_ptr()` valid until the next call of the job begins or ends.
 _lent: dict[tuple[StorageRef, int], torch.Tensor] = {}
 
@@ -152,7 +148,7 @@ class ShardedTensor(torch.Tensor):
         if not isinstance(other, ShardedTensor):
             other = ShardedTensor.in_place_of(self.backing.group, self.backing.owners[0], other)
         if other.backing is not self.backing and self.backing.group.in_wave:
-            raise Refusal(WRITTEN_IN_ITEM)
+            raise self.backing.group.written_alone(self.backing)
         other.backing.placed_among = max(other.backing.placed_among, self.backing.placed_among)
         self.backing.is_replaced = True
         other.backing.is_replaced = False
@@ -549,7 +545,7 @@ def _compute_in_item(
         if target._cast is not None:
             target._cast.copy = after[id(target)]
         elif not torch.equal(before[id(target)], after[id(target)]):  # Gemma 3n clamps a weight.
-            raise Refusal(WRITTEN_IN_ITEM)
+            raise target.backing.group.written_alone(target.backing)
     return result
 
 

@@ -1,0 +1,208 @@
+"""A follower's private changes to the file system, like the upper layer of a union mount."""
+
+from __future__ import annotations
+
+import functools
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from teson.common.kept_files import files_in
+
+# A copy that was too large to keep has these contents instead, which survive renames and copies.
+OMITTED = b"teson: this file was too large for a private copy\n"
+
+
+def lineage(path: str) -> Iterator[str]:
+    """Yields an absolute path and the folders that contain it, except the root."""
+    while path != "/":
+        yield path
+        path = os.path.dirname(path)
+
+
+def is_omitted(file: str) -> bool:
+    has_size = os.path.isfile(file) and os.path.getsize(file) == len(OMITTED)
+    return has_size and Path(file).read_bytes() == OMITTED
+
+
+class Overlay:
+    """Holds written files in a temporary folder, and remembers what was removed or renamed.
+
+    The main process makes the same changes to the real files, earlier, later or meanwhile. So no
+    change fails because its result is there already, or because its source has gone.
+
+    All paths come from `resolve`. The caller must keep this class's own calls from being
+    diverted."""
+
+    def __init__(self) -> None:
+        self.is_empty = True
+        self._removed: set[str] = set()  # These paths hide real files, and real folders' contents.
+        self._sources: dict[str, str] = {}  # the real paths that were renamed, by their new path
+        # A log may be long, so it is not copied. These files have what was appended, by real path.
+        self._tails: dict[str, str] = {}
+
+    @functools.cached_property
+    def _folder(self) -> str:
+        self.is_empty = False
+        return os.path.realpath(tempfile.mkdtemp(prefix="teson-"))
+
+    def _copy_of(self, path: str) -> str:
+        return f"{self._folder}/files{path}"
+
+    def resolve(self, path: str, follows_link: bool) -> str:
+        """Returns an absolute `path` without real or private symbolic links among its folders."""
+        folder, name = os.path.split(path.rstrip("/"))
+        if not name:
+            return "/"
+        folder = self.resolve(folder, follows_link=True)
+        path = os.path.normpath(os.path.join(folder, name))
+        if follows_link and os.path.islink(link := self.locate(path)):
+            return self.resolve(os.path.join(folder, os.readlink(link)), follows_link=True)
+        return path
+
+    def locate(self, path: str) -> str:
+        """Returns where the follower's version of `path` is, or would be if it existed."""
+        if self.is_empty:
+            return path
+        copy = self._copy_of(path)
+        if os.path.isfile(copy) or os.path.islink(copy):
+            return copy
+        real = self._real(path)
+        if real is None or (os.path.isdir(copy) and not os.path.isdir(real)):
+            return copy
+        return real
+
+    def _real(self, path: str) -> str | None:
+        """Returns the real path that shows through at `path`, or None if that was removed."""
+        for each in lineage(path):
+            if each in self._removed:
+                return None
+            if each in self._sources:
+                before = self._sources[each] + path.removeprefix(each)
+                return path if os.path.lexists(path) else before
+        return path
+
+    def has_changed(self, folder: str) -> bool:
+        """Whether the folder's entries may differ from the real ones."""
+        if self.is_empty:
+            return False
+        return self.locate(folder) != folder or os.path.isdir(self._copy_of(folder))
+
+    def names_in(self, folder: str) -> list[str]:
+        names = set(os.listdir(self.locate(folder)))
+        with suppress(FileNotFoundError):
+            names.update(os.listdir(self._copy_of(folder)))
+        names.update(os.path.basename(p) for p in self._sources if os.path.dirname(p) == folder)
+        return [name for name in names if os.path.lexists(self.locate(os.path.join(folder, name)))]
+
+    def place_for(self, path: str) -> str:
+        """Returns where to create the private version of `path`."""
+        copy = self._copy_of(path)
+        os.makedirs(os.path.dirname(copy), exist_ok=True)
+        self._tails.pop(path, None)
+        return copy
+
+    def is_private(self, path: str) -> bool:
+        return not self.is_empty and self.locate(path) == self._copy_of(path)
+
+    def file_to_read(self, path: str) -> str:
+        if not (missing := self._missing_tail(path)):
+            return self.locate(path)
+        joined = f"{self._tails[path]}.joined"
+        shutil.copyfile(self.locate(path), joined)
+        with open(joined, "ab") as file:
+            file.write(missing)
+        return joined
+
+    def file_to_append_to(self, path: str) -> str:
+        if self.is_private(path) or not os.path.isfile(self.locate(path)):
+            return self.place_for(path)
+        return self._tails.setdefault(path, os.path.join(self._folder, os.urandom(8).hex()))
+
+    def file_to_update(self, path: str) -> str:
+        """Returns a private file with the present contents, if there are any."""
+        source = self.file_to_read(path)
+        copy = self.place_for(path)
+        if source != copy:
+            with suppress(FileNotFoundError):
+                shutil.copyfile(source, copy)
+        return copy
+
+    def _missing_tail(self, path: str) -> bytes:
+        """Returns what the follower has appended, unless the main process has appended it too."""
+        if path not in self._tails:
+            return b""
+        with suppress(FileNotFoundError), open(self.locate(path), "rb") as file:
+            tail = Path(self._tails[path]).read_bytes()
+            file.seek(max(file.seek(0, os.SEEK_END) - len(tail), 0))
+            if file.read(len(tail)) != tail:
+                return tail
+        return b""
+
+    def remove(self, path: str) -> None:
+        """Removes a file, or a folder with its contents."""
+        copy = self.place_for(path)
+        if os.path.isdir(copy) and not os.path.islink(copy):
+            shutil.rmtree(copy)
+        elif os.path.lexists(copy):
+            os.remove(copy)
+        self._removed.add(path)
+
+    def rename(self, source: str, target: str) -> None:
+        if source == target:
+            return
+        if self.is_private(source):
+            self.remove(target)
+        else:
+            self.show(self.locate(source), target)
+        if os.path.lexists(self._copy_of(source)):  # A real folder may have private files.
+            os.rename(self._copy_of(source), self.place_for(target))
+        self.remove(source)
+
+    def show(self, real: str, path: str) -> None:
+        """Lets `path` stand for a real file or folder, until the main process has made `path`."""
+        self.remove(path)
+        self._removed.remove(path)
+        self._sources[path] = real
+
+    def land(self) -> list[Path]:
+        """Makes the private files real, each atomically, and returns their paths.
+
+        No real file is removed or renamed."""
+        if self.is_empty:
+            return []
+        landed = []
+        root = self._copy_of("")
+        for copy in files_in(root):
+            if is_omitted(str(copy)):
+                continue
+            real = "/" / copy.relative_to(root)
+            real.parent.mkdir(parents=True, exist_ok=True)
+            unfinished = real.with_name(f".{real.name}.teson-partial")
+            try:
+                shutil.copy(copy, unfinished, follow_symlinks=False)
+                unfinished.replace(real)
+            finally:
+                unfinished.unlink(missing_ok=True)
+            landed.append(real)
+        for path in self._tails:
+            if missing := self._missing_tail(path):
+                with open(path, "ab") as file:
+                    file.write(missing)
+        return landed
+
+    def private_folders(self) -> list[str]:
+        """Returns the folders that only the follower has."""
+        if self.is_empty:
+            return []
+        root = self._copy_of("")
+        folders = (folder.removeprefix(root) for folder, _, _ in os.walk(root))
+        return [folder for folder in folders if folder and not os.path.isdir(folder)]
+
+    def discard(self) -> None:
+        """Deletes the private files. The overlay must not be used afterwards."""
+        if not self.is_empty:
+            shutil.rmtree(self._folder, ignore_errors=True)

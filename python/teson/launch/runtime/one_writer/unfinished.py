@@ -1,0 +1,74 @@
+"""Takes back a write that the main process has died in, where no other worker waits for the block.
+
+The write happens in place, as under plain `python`. While it lasts, the run's folder has a note of
+it and the file's earlier version, so that the next leader can restore that version.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+from teson.common.file_events import muted
+from teson.common.kept_files import KeptFiles
+
+
+class UnfinishedWrites:
+    def __init__(self, run_dir: str) -> None:
+        self._run_dir = Path(run_dir)
+        self._folder = self._run_dir / "unfinished"
+        self._running: set[KeptFiles] = set()
+
+    @muted()
+    def begin(self, path: str, is_truncated: bool) -> KeptFiles:
+        """Call this before `path` is created or truncated, and pass the result to `end`."""
+        note = KeptFiles(self._folder / os.urandom(8).hex())
+        self._running.add(note)
+        with suppress(OSError):  # The script's write must not fail for want of a note.
+            if not os.path.lexists(path):
+                note.note_created(path)
+            elif is_truncated and _can_keep(path):
+                note.keep(Path(path), is_truncated=True, may_hide=False, may_copy=False)
+        return note
+
+    @muted()
+    def end(self, note: KeptFiles) -> None:
+        if note in self._running:
+            self._running.discard(note)
+            shutil.rmtree(note.folder, ignore_errors=True)
+
+    def end_at_close(self, note: KeptFiles, stream: IO[Any]) -> None:
+        # Each layer of a stream closes the next one, also when the stream is collected.
+        buffer = getattr(stream, "buffer", stream)
+        raw = getattr(buffer, "raw", buffer)
+        pid = os.getpid()
+
+        def close() -> None:
+            vars(raw).pop("close", None)
+            raw.close()
+            if os.getpid() == pid:
+                self.end(note)
+
+        vars(raw)["close"] = close
+
+    def end_all(self) -> None:
+        """Lets all files stand. One that is still open at the end of its block is a log."""
+        for note in list(self._running):
+            self.end(note)
+
+    @muted()
+    def take_back(self) -> list[Path]:
+        """Undoes the writes of dead workers, and returns their paths."""
+        aside = KeptFiles(self._run_dir / "set_aside" / os.urandom(4).hex())
+        notes = map(KeptFiles, self._folder.glob("*"))
+        return [path for note in notes for path in note.restore(aside)]
+
+
+def _can_keep(path: str) -> bool:
+    """Keeping a large file gives its name to a new file, and needs room for both."""
+    status = os.stat(path)
+    is_plain = os.path.isfile(path) and status.st_nlink == 1 and status.st_uid == os.geteuid()
+    return is_plain and shutil.disk_usage(path).free > 2 * status.st_size

@@ -1,0 +1,294 @@
+"""Decides what becomes of this worker's file changes in a guarded block.
+
+The main process changes the real files. A follower changes an overlay, in which it finds what it
+has written. In a loop nobody waits for the main process, so the follower keeps the overlay until
+the next round. Should that round make it the leader, its files land in the dead leader's place.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Callable
+
+from teson.common import file_events
+from teson.common.file_events import is_muted, muted
+from teson.launch import FilePath, Refusal
+from teson.launch.compat import PYTHON, Original
+
+from .. import mappings, repeats
+from ..interception import intercepting
+from .diversion import Diversion, Timing
+from .overlay import OMITTED, Overlay, is_omitted, lineage
+from .unfinished import UnfinishedWrites
+from .unshared import UnsharedPaths
+
+# Eight followers then fill at most a quarter of the temporary folder with one file each.
+_FREE_SPACE_SHARE_MAX = 1 / 32
+
+
+class Writer:
+    """One worker's role as a writer of files."""
+
+    def __init__(self, run_dir: str, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._unshared = UnsharedPaths(run_dir)
+        self._diversion = Diversion(self._unshared)
+        self._unfinished = UnfinishedWrites(run_dir)
+        self.is_in_block = False
+        self._leads = False
+        self._notes_writes = False  # whether the next leader could take back the running write
+        # A *stretch* is the time between two rounds. `_position` has the number of earlier rounds,
+        # and of this stretch's blocks that all workers have run at the same time.
+        self._position = (0, 0)
+        self._has_written = False  # whether this stretch's blocks have changed a real file
+        # The main process puts its position here, once the files up to there are complete.
+        self._finished = Path(run_dir, "session_notes", "finished_block").absolute()
+        self._dropped_folders: set[str] = set()
+        self._arrays = weakref.WeakValueDictionary[int, Any]()  # privately mapped files, by id
+        file_events.listen(self._note)
+
+    @contextmanager
+    def leading(self, timing: Timing, is_repeated: bool) -> Iterator[None]:
+        """Surrounds a block on the main process. `is_repeated`: the other workers run it too."""
+        with self._outermost() as stack:
+            if stack and timing == Timing.TOGETHER:
+                if is_repeated:
+                    stack.callback(self._report_finished)
+                stack.enter_context(self._noting_writes())
+            yield
+
+    @contextmanager
+    def following(self, timing: Timing) -> Iterator[None]:
+        """Surrounds a block on a worker that is not the main process."""
+        with self._outermost() as stack:
+            if stack:
+                stack.callback(self._count_block if timing == Timing.TOGETHER else self.drop)
+                stack.enter_context(self._diversion.installed(timing))
+                stack.callback(self._divert, False)
+                self._divert(True)
+            yield
+
+    @contextmanager
+    def _outermost(self) -> Iterator[ExitStack | None]:
+        """Yields None within another block, whose role then holds."""
+        if self.is_in_block:
+            yield None
+            return
+        self.is_in_block = True
+        try:
+            with ExitStack() as stack:
+                yield stack
+        finally:
+            self.is_in_block = False
+
+    @muted()
+    def _divert(self, is_on: bool) -> None:
+        """Switches the diversion, also for the files that earlier blocks have left open."""
+        self._diversion.is_on = is_on
+        repeats.redirect_shared(lambda path: is_on or repeats.is_spared(path))
+
+    @contextmanager
+    def in_round(self, rounds: int) -> Iterator[None]:
+        """Surrounds a round, after which there have been so many `rounds`.
+
+        Items write real files. The leader has left all earlier blocks when the round ends."""
+        was_on = self._diversion.is_on
+        if was_on:
+            self._divert(False)
+        yield
+        self.drop()
+        self._position = (rounds, 0)
+        self._has_written = False
+        if was_on and self.is_in_block and not self._leads:
+            self._divert(True)
+
+    def set_leads(self, leads: bool) -> None:
+        """Takes the news of who leads. A new leader completes its predecessor's files."""
+        is_new = leads and not self._leads
+        self._leads = leads
+        if is_new:
+            try:
+                self._take_over()
+            except OSError as error:
+                self._warn(f"could not complete the files of the last main process: {error}")
+
+    @muted()
+    def _take_over(self) -> None:
+        taken_back = self._unfinished.take_back()
+        repeats.flush_shared()
+        landed = [] if self._was_finished() else self._diversion.overlay.land()
+        for path in sorted(set(taken_back) - set(landed)):
+            outcome = "has its earlier contents" if path.exists() else "is missing"
+            self._warn(f"the main process died while it wrote '{path}', so that file {outcome}")
+        self.drop()
+        repeats.create_shared()
+
+    def _count_block(self) -> None:
+        rounds, blocks = self._position
+        self._position = (rounds, blocks + 1)
+
+    @muted()
+    def _report_finished(self) -> None:
+        self._count_block()
+        if self._has_written:
+            with suppress(OSError):  # Without the note, a successor writes the files once more.
+                self._finished.parent.mkdir(exist_ok=True)
+                self._finished.write_text(repr(self._position))
+
+    def _was_finished(self) -> bool:
+        """Whether the last main process has written the files that are in the overlay."""
+        with suppress(OSError):
+            return self._finished.read_text() == repr(self._position)
+        return False
+
+    def drop(self) -> None:
+        """Deletes the overlay. Files that are still open or mapped go on as the real files."""
+        overlay = self._diversion.overlay
+        if overlay.is_empty and not self._arrays:
+            return
+        with muted():
+            self._dropped_folders.update(overlay.private_folders())
+            repeats.redirect_shared(repeats.is_spared)
+            while self._arrays:
+                _, array = self._arrays.popitem()
+                if os.path.exists(array.filename):
+                    mappings.remap(array, mmap.MAP_SHARED)
+            overlay.discard()
+        self._diversion.overlay = Overlay()
+
+    def attach_later(self, array: Any) -> None:
+        """Gives a `numpy.memmap` its real file when the overlay is dropped."""
+        self._arrays[id(array)] = array
+
+    def _note(self, event: file_events.FileEvent) -> None:
+        """Makes a folder that a block has made only privately, once a real file is to go there.
+
+        Such a folder has a name of this worker's own, for example with the time."""
+        self._has_written |= self._notes_writes
+        folder = os.path.dirname(event.path)
+        if folder in self._dropped_folders and event.change != file_events.Change.REMOVE:
+            self._dropped_folders.difference_update(lineage(folder))
+            with suppress(OSError):  # The script's own call reports the problem.
+                os.makedirs(folder, exist_ok=True)
+
+    @contextmanager
+    def _noting_writes(self) -> Iterator[None]:
+        def open_file(
+            original: Original, file: Any, mode: str = "r", *others: object, **keywords: object
+        ) -> object:
+            is_new_version = bool(set(mode) & set("wx")) and not keywords.get("opener")
+            if not (is_new_version and (path := self._path_to_note(file))):
+                return original(file, mode, *others, **keywords)
+            note = self._unfinished.begin(path, is_truncated="w" in mode)
+            stream = original(file, mode, *others, **keywords)
+            self._unfinished.end_at_close(note, stream)
+            return stream
+
+        self._notes_writes = True
+        try:
+            with intercepting(open_file):
+                yield
+        finally:
+            self._notes_writes = False
+            self._unfinished.end_all()
+
+    def _path_to_note(self, file: object) -> str | None:
+        if not (self._notes_writes and self._leads) or is_muted():
+            return None
+        if not isinstance(file, (str, bytes, os.PathLike)):
+            return None
+        if not file_events.holds_data(os.path.abspath(os.fsdecode(file))):
+            return None
+        path = os.path.realpath(os.fsdecode(file))
+        return None if path in self._unshared else path
+
+    def diverts(self, file: object) -> bool:
+        """Whether the running code's changes to this file go to the overlay."""
+        if not self._diversion.is_active:
+            return False
+        with muted():
+            return self._diversion.shared_path(file) is not None
+
+    def write_privately(self, file: FilePath, write: Callable[[Any], None], size: int) -> None:
+        """Lets native code `write` about `size` bytes to a file that this worker `diverts`."""
+        overlay = self._diversion.overlay
+        with muted():
+            path = self._diversion.shared_path(file)
+            assert path
+            is_there = overlay.locate(path) == path and os.path.isfile(path)
+            if is_there and self._diversion.timing == Timing.AFTER_MAIN:
+                return
+            overlay.remove(path)
+            copy = overlay.place_for(path)
+            if size <= shutil.disk_usage(os.path.dirname(copy)).free * _FREE_SPACE_SHARE_MAX:
+                write(copy)
+                return
+            # The call still runs, since the other shards may count on it to gather tensors.
+            os.symlink(os.devnull, copy)
+            write(copy)
+            os.remove(copy)
+            Path(copy).write_bytes(OMITTED)
+
+    @contextmanager
+    def writing(self, file: object) -> Iterator[None]:
+        """Surrounds native code that writes a real file."""
+        path = self._path_to_note(file)
+        note = self._unfinished.begin(path, is_truncated=True) if path else None
+        try:
+            yield
+        finally:
+            if note:
+                self._unfinished.end(note)
+
+    def file_to_read(self, file: Any) -> Any:
+        """Returns the path at which native code finds this worker's version of `file`."""
+        if not self._diversion.is_active:
+            return file
+        with muted():
+            found = self._diversion.file_to_read(file)
+            if found is not file and is_omitted(found):
+                raise Refusal(
+                    f"all workers run the guarded block that saves and loads '{file}', but "
+                    f"{tempfile.gettempdir()} has too little room for each worker's own copy. Set "
+                    "TMPDIR to a larger disk, or move the save into job.once()"
+                )
+        return found
+
+    def make_temporary(self, folder: Any, make: Callable[[], Any]) -> Any:
+        """Lets tempfile `make` a path in `folder`, and returns the path or a pair that ends in it.
+
+        A follower's file in an output folder is private, since it is about to be renamed."""
+        is_diverted = self._diversion.is_active
+        if is_diverted and folder not in (None, tempfile.gettempdir()):
+            return make()
+        with muted() if is_diverted else nullcontext():
+            made = make()
+            self._unshared.add_temporary(os.fsdecode(made[1] if isinstance(made, tuple) else made))
+        return made
+
+
+def adapt_tempfile() -> None:
+    """Tells the `current` writer of this process's temporary files."""
+
+    @PYTHON.wrap("tempfile:mkdtemp")
+    def make_folder(
+        original: Original, suffix: Any = None, prefix: Any = None, dir: Any = None
+    ) -> object:
+        make = partial(original, suffix, prefix, dir)
+        return current.make_temporary(dir, make) if current else make()
+
+    @PYTHON.wrap("tempfile:_mkstemp_inner")
+    def make_file(original: Original, dir: Any, *others: object) -> object:
+        make = partial(original, dir, *others)
+        return current.make_temporary(dir, make) if current else make()
+
+
+current: Writer | None = None  # A replay and plain `python` have none.

@@ -1,0 +1,101 @@
+"""Whoever runs a guarded block and whoever dies, its files are whole and the main process's."""
+
+import pickle
+import random
+
+import pytest
+import sweeps
+from interpreter import needs
+from launching import SCRIPTS, launch
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
+
+SCRIPT = SCRIPTS / "guarded_writes.py"
+STEPS = {"repeated": range(1, 9), "alone": range(1, 9), "leaving": range(1, 9), "final": [9]}
+
+
+def step_and_writer(path):
+    """Reads a whole file."""
+    import safetensors.torch
+    import torch
+
+    if path.suffix == ".safetensors":
+        step, *pids = safetensors.torch.load_file(path)["record"].tolist()
+        assert pids == pids[:1] * (9 + pids[0] % 97), path
+        return step, pids[0]
+    if path.suffix == ".pt":
+        step, pid, pids, _ = torch.load(path, weights_only=False)
+    else:
+        with path.open("rb") as file:
+            step, pid, pids, _ = pickle.load(file)
+            assert not file.read(), path
+    assert pids == [pid] * (50000 + pid % 97), path
+    return step, pid
+
+
+def pairs_in(path):
+    return [tuple(map(int, line.split())) for line in path.read_text().splitlines()]
+
+
+def run_and_check(case, replicas, deaths, inject=()):
+    """One replica must outlive all kills, since a restart from a checkpoint appends lines again."""
+    needs("safetensors")
+    sets = [f"cluster.min_replicas={replicas}"]
+    run = launch(case, "run", [SCRIPT, *deaths], replicas=replicas, sets=sets, inject=inject)
+    assert len(run.summary()["failures"]) == len(deaths) + len(inject), run.text()
+    leaders = pairs_in(case.folder / "leaders")
+    for kind, steps in STEPS.items():
+        folder = case.folder / kind
+        # Nobody repeats a block that only the main process runs in a loop.
+        lost = [int(each[0]) for each in deaths if kind == "alone" and kind in each]
+        names = {f"{n}{end}" for n in steps for end in (".pt", ".pickle", "/model.safetensors")}
+        found = {str(each.relative_to(folder)) for each in folder.rglob("*") if each.is_file()}
+        assert found - {"log", "last.pickle"} <= names, run.text()
+        assert {int(name[0]) for name in names - found} <= set(lost), run.text()
+        for name in found & names:
+            step, pid = step_and_writer(folder / name)
+            assert step == int(name[0]) and (step, pid) in leaders, (kind, name, run.text())
+
+        complete = [step for step in steps if step not in lost]
+        assert step_and_writer(folder / "last.pickle")[0] == complete[-1]
+        lines = pairs_in(folder / "log")
+        assert [step for step, _ in lines] == complete and set(lines) <= set(leaders), run.text()
+    return run
+
+
+def test_a_successor_completes_or_takes_back_the_files_of_a_dead_main_process(case):
+    deaths = ["2:repeated/torch", "5:alone/torch", "8:alone/pickle"]
+    text = run_and_check(case, 4, deaths).text()
+    assert "alone/5.pt', so that file is missing" in text, text
+    assert "alone/last.pickle', so that file has its earlier contents" in text, text
+    assert text.count("the main process died while it wrote") == 2, text
+
+
+@pytest.mark.parametrize("seed", sweeps.sample(range(200), 3))
+def test_guarded_writes_with_kills(case, seed):
+    choice = random.Random(seed)
+    kind = choice.choice(list(STEPS))
+    step = choice.choice(STEPS[kind])
+    deaths = [f"{step}:{kind}/{choice.choice(['torch', 'pickle'])}"]
+    phase = choice.choice(["compute", "reduce", "vote", "apply"])
+    # A replica that has died before may be absent from the step of its kill.
+    kill_step = choice.randint(1, min(step, 8))
+    kill = f"kill:replica={choice.randrange(3)},step={kill_step},phase={phase}"
+    run_and_check(case, 3, deaths, [kill])
+
+
+def test_a_guarded_change_of_sharded_weights_is_refused_with_its_place(case):
+    (case.folder / "a.py").write_text("""import os, torch, teson
+job, net = teson.join(), torch.nn.Linear(8, 8)
+ema = torch.optim.swa_utils.AveragedModel(net)
+sgd = torch.optim.SGD(net.parameters(), 0.1)
+job.keep(net=net, ema=ema, sgd=sgd)
+for _ in job.steps(range(2)):
+    job.accumulate(lambda x: net(x).sum().backward(), list(torch.ones(2, 8)))
+    sgd.step()
+    if int(os.environ.get("RANK", 0)) == 0:
+        ema.update_parameters(net)
+""")
+    text = launch(case, "run", ["a.py"], options=["--shards=2"], status=1).text()
+    expected = "guard at a.py:9 changes the sharded parameter `ema.module.weight` at a.py:10"
+    assert expected in text, text

@@ -7,9 +7,10 @@ import signal
 import sys
 
 import pytest
-from actor_programs import PROGRAMS, processes
+from actor_programs import PROGRAMS, finish, processes, start
 from harness import wait_until
 from job_programs import PRELUDE, Programs, line
+from kubernetes import Kubernetes
 from namespaces import Cluster
 from slurm import Slurm
 
@@ -184,3 +185,29 @@ def test_ssh_hosts_outlive_programs_and_talk_to_a_local_job(case):
             assert second.wait().status == 0 and line(second.text(), "hosts") == "n2b n3b"
             programs.teson_job("kill")
             assert not processes(case)
+
+
+def test_hosts_that_ssh_cannot_reach_are_not_taken_for_ended(case):
+    body = 'job = SSHJob(interface="line"); job.add_mesh("a", ["n1"]); print(job.state())'
+    broken = case.folder / "broken"
+    broken.write_text("#!/bin/sh\necho Permission denied >&2\nexit 255\n")
+    broken.chmod(0o755)
+    with Cluster(1, case.folder) as cluster:
+        with Programs(case, cluster.on("login"), {"TESON_SSH": str(cluster.ssh)}) as programs:
+            refused = programs.run(body, status=1, TESON_SSH=str(broken))
+            assert "cannot start an agent on host 'n1': Permission denied" in refused
+            programs.run(body)
+            assert "cannot tell whether" in programs.run(body, status=1, TESON_SSH=str(broken))
+            assert "attaching to SSHJob" in programs.run(body + "; job.kill()")
+            assert not processes(case)
+
+
+def test_a_kubernetes_job_takes_the_pods_of_the_command_line(case):
+    program = case.folder / "pods.py"
+    program.write_text((PROGRAMS / "scripts/kubernetes_job.py").read_text())
+    with Kubernetes(2, case.folder) as cluster:
+        options = "--on=kubernetes", "--nodes=2", "--image=none", "--limits=cpu=1"
+        run = start(case, *options, program, prefix=cluster.on_near(), env=cluster.environment())
+        text = finish(case, run, seconds=300)
+    trainer, judge = re.search(r"pods (\S+) (\S+)", text).groups()
+    assert trainer != judge, text

@@ -10,9 +10,12 @@ from .allocation import Allocation
 from .folder import ALLOCATIONS, Folder
 
 
-def _running(folders: list[pathlib.Path]) -> list[Allocation]:
-    allocations = [Allocation(Folder(str(folder.absolute()))) for folder in folders]
-    return [each for each in allocations if each.is_running()]
+def _may_run(allocation: Allocation) -> bool:
+    try:
+        return allocation.is_running()
+    except RuntimeError as error:
+        print(f"teson: {error}", file=sys.stderr)
+        return True
 
 
 def _named_folder(name: str) -> pathlib.Path:
@@ -32,7 +35,9 @@ def main() -> None:
     arguments = parser.parse_args()
     try:
         every = sorted(file.parent for file in pathlib.Path(ALLOCATIONS).glob("*/job.json"))
-        running = _running([_named_folder(name) for name in arguments.allocations] or every)
+        folders = [_named_folder(name) for name in arguments.allocations] or every
+        allocations = [Allocation(Folder(str(folder.absolute()))) for folder in folders]
+        running = [allocation for allocation in allocations if _may_run(allocation)]
         for allocation in running:
             if arguments.action == "kill":
                 allocation.release()

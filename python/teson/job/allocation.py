@@ -80,12 +80,21 @@ class Allocation:
         )
 
     def is_running(self) -> bool:
-        """Asks the scheduler. A job in its queue counts as running."""
+        """A job in the scheduler's queue counts as running."""
         if self.runs_this_program:
             return True
         if self.folder.is_released:
             return False
-        return self._launcher.count_hosts() > 0
+        is_connected = self._wait is not None and process.is_running()
+        if is_connected and native.control("present_ranks", pool=str(self.folder.path)):
+            return True
+        try:
+            return self._launcher.count_hosts() > 0
+        except RuntimeError as error:
+            raise RuntimeError(
+                f"cannot tell whether {self} still runs: {error}. Try again, or give it up with "
+                f"`{self.kill_command}`"
+            ) from None
 
     def attach(self, settings: dict[str, Any]) -> None:
         """Calls the agents. `settings` are options of `teson run`, and a `start_timeout`."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import abc
+import functools
 import os
 import shlex
 import subprocess
-from typing import Callable
+from typing import Callable, NamedTuple
 
 from .launcher import Launcher
 from .variables import without_secrets
@@ -16,14 +17,24 @@ _ANSWER_SECONDS_MAX = 120
 # It must not ask for a password, and must notice that a machine is gone.
 _SSH_OPTIONS = """-oBatchMode=yes -oConnectTimeout=10 -oServerAliveInterval=5
 -oServerAliveCountMax=3""".split()
+_SSH_HAS_FAILED = 255
+# A process has no command line while it executes another program, as a starting agent does.
+_LIVES = "{runs} || {{ [ -e /proc/{pid}/task ] && sleep 1 && {runs}; }} || exit 1"
 _END = (
-    "{runs} || exit 0; kill -INT {pid}; n=0; "
+    _LIVES + "; kill -INT {pid}; n=0; "
     "while {runs} && [ $n -lt 100 ]; do sleep 0.1; n=$((n + 1)); done; "
     "if {runs}; then kill -KILL {pid}; fi"
 )
 
 
+class _Answer(NamedTuple):
+    status: int
+    errors: str
+
+
 class Daemons(Launcher):
+    """Runs short shell scripts on the hosts, which start, find and end the agents."""
+
     @abc.abstractmethod
     def _names(self) -> list[str]:
         """Returns the name of each rank's host."""
@@ -33,14 +44,21 @@ class Daemons(Launcher):
         """Returns a command that runs the script on that host."""
 
     def start(self, client_script: str | None) -> None:
-        self._run_everywhere(self._start_script, must_succeed=True)
+        for name, answer in zip(self._names(), self._run_everywhere(self._start_script)):
+            if answer.status != 0:
+                raise RuntimeError(f"cannot start an agent on host '{name}': {answer.errors}")
 
     def count_hosts(self) -> int:
-        return self._run_everywhere(self._runs)
+        answers = self._run_everywhere(functools.partial(self._about_agent, _LIVES))
+        count = sum(answer.status == 0 for answer in answers)
+        for name, answer in zip(self._names(), answers):
+            if count == 0 and answer.status == _SSH_HAS_FAILED:
+                raise RuntimeError(f"cannot reach host '{name}': {answer.errors}")
+        return count
 
     def end(self) -> None:
         # A host that cannot be reached ends its agent after the idle timeout.
-        self._run_everywhere(lambda rank: _END.format(runs=self._runs(rank), pid=self._pid(rank)))
+        self._run_everywhere(functools.partial(self._about_agent, _END))
 
     def _start_script(self, rank: int) -> str:
         folder = shlex.quote(str(self.folder.path))
@@ -53,24 +71,18 @@ class Daemons(Launcher):
             + f"echo $! >host-{rank}.pid"
         )
 
-    def _pid(self, rank: int) -> str:
-        return f'"$(cat {shlex.quote(str(self.folder.path))}/host-{rank}.pid)"'
+    def _about_agent(self, script: str, rank: int) -> str:
+        folder = shlex.quote(str(self.folder.path))
+        pid = f'"$(cat {folder}/host-{rank}.pid)"'
+        # A process number may have been reused, so the command line must name the folder.
+        return script.format(pid=pid, runs=f"grep -qsF {folder} /proc/{pid}/cmdline")
 
-    def _runs(self, rank: int) -> str:
-        """A process number may have been reused, so the command line must name the folder."""
-        return f"grep -qsF {shlex.quote(str(self.folder.path))} /proc/{self._pid(rank)}/cmdline"
-
-    def _run_everywhere(self, script_of: Callable[[int], str], must_succeed: bool = False) -> int:
-        """Returns on how many hosts the script has succeeded."""
-        names = self._names()
-        commands = [self._shell(name, script_of(rank)) for rank, name in enumerate(names)]
-        errors: list[str | None] = []
+    def _run_everywhere(self, script_of: Callable[[int], str]) -> list[_Answer]:
+        commands = [self._shell(name, script_of(rank)) for rank, name in enumerate(self._names())]
+        answers: list[_Answer] = []
         for first in range(0, len(commands), _AT_ONCE):
-            errors += _errors_of(commands[first : first + _AT_ONCE])
-        for name, error in zip(names, errors):
-            if must_succeed and error is not None:
-                raise RuntimeError(f"cannot start an agent on host '{name}': {error}")
-        return errors.count(None)
+            answers += _run_together(commands[first : first + _AT_ONCE])
+        return answers
 
 
 class Processes(Daemons):
@@ -111,11 +123,8 @@ class Ssh(Daemons):
         return [*ssh, name, f"exec sh -c {shlex.quote(script)}"]
 
 
-def _errors_of(commands: list[list[str]]) -> list[str | None]:
-    """Runs the commands at once, and returns None for each that has succeeded.
-
-    Programs kill their jobs in atexit handlers, where Python starts no threads.
-    """
+def _run_together(commands: list[list[str]]) -> list[_Answer]:
+    """Uses no threads, since Python starts none in the atexit handlers that kill jobs."""
     try:
         children = [
             subprocess.Popen(
@@ -129,14 +138,14 @@ def _errors_of(commands: list[list[str]]) -> list[str | None]:
         ]
     except FileNotFoundError as error:
         raise RuntimeError(f"{error.filename} is not on PATH; TESON_SSH names another") from None
-    return [_error_of(child) for child in children]
+    return [_answer_of(child) for child in children]
 
 
-def _error_of(child: subprocess.Popen[bytes]) -> str | None:
+def _answer_of(child: subprocess.Popen[bytes]) -> _Answer:
     with child:
         try:
             _, errors = child.communicate(timeout=_ANSWER_SECONDS_MAX)
         except subprocess.TimeoutExpired:
             child.kill()
-            return f"no answer in {_ANSWER_SECONDS_MAX} s"
-    return None if child.returncode == 0 else errors.decode(errors="replace").strip()
+            return _Answer(_SSH_HAS_FAILED, f"no answer in {_ANSWER_SECONDS_MAX} s")
+    return _Answer(child.returncode, errors.decode(errors="replace").strip())

@@ -13,9 +13,10 @@ from pathlib import Path
 
 PACKAGES = Path(__file__).resolve().parents[2] / "python"
 SIGNATURE_COLUMNS = 88
-MADE_BY_USERS = {
-    "RDMABuffer"
-}  # The other classes' constructors are internal, or take their fields.
+# The other classes' constructors are internal, or take their fields.
+MADE_BY_USERS = {"KubernetesJob", "LocalJob", "ProcessJob", "RDMABuffer", "SlurmJob", "SSHJob"}
+# These have sections of their own, so their subclasses do not repeat their members.
+DESCRIBED_BASES = {"JobTrait"}
 SECTION = re.compile(r"^(Args|Returns|Raises):\n((?:    .*\n?)+)", re.M)
 Function = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -47,7 +48,7 @@ def members(owner: ast.ClassDef, module: str) -> dict[str, ast.stmt]:
     found: dict[str, ast.stmt] = {}
     for base in owner.bases:
         parent = find(module, ast.unparse(base).partition("[")[0])
-        if parent and isinstance(parent[0], ast.ClassDef):
+        if parent and isinstance(parent[0], ast.ClassDef) and parent[0].name not in DESCRIBED_BASES:
             found |= members(parent[0], parent[1])
     for each in owner.body:
         if isinstance(each, Function):

@@ -98,7 +98,7 @@ def default_bootstrap_cmd() -> BootstrapCommand:
 
 @dataclasses.dataclass(unsafe_hash=True, repr=False)
 class HostMesh(Mesh):
-    """Machines: some of a pool's, or the one of the proc `_beside`."""
+    """Machines: some of a job's or of the command line's, or the one of the proc `_beside`."""
 
     _beside: int | None
     _program: int = services.program_field()

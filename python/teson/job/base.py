@@ -51,15 +51,15 @@ class IgnoredConfig:
 
 
 class TelemetryConfig(IgnoredConfig):
-    pass
+    """Has no effect."""
 
 
 class MeshAdminConfig(IgnoredConfig):
-    pass
+    """Has no effect."""
 
 
 class JobTrait:
-    """A request for named meshes of hosts. It can be sent to actors, and used there."""
+    """The base of all job classes. A job can be sent to actors, and used there."""
 
     def __init__(
         self,
@@ -89,6 +89,7 @@ class JobTrait:
             raise RuntimeError(f"{self._spec.kind} cannot run a client_script; use SlurmJob")
         if client_script is not None and not client_script.strip():
             raise ValueError("client_script: expected a command, such as 'python train.py'")
+        self._check_request()
         self._in_main(holdings.apply, client_script)
         self._folder = self._in_main(holdings.folder_of)
 
@@ -98,6 +99,7 @@ class JobTrait:
         A job without hosts attaches to the allocation that `cached_path` names, or else requests
         one and records it there.
         """
+        self._check_request()
         self._in_main(holdings.prepare, os.path.abspath(cached_path) if cached_path else None)
         self._folder = self._in_main(holdings.folder_of)
         while (meshes := self._in_main(holdings.meshes)) is None:
@@ -136,12 +138,16 @@ class JobTrait:
     enable_admin = enable_telemetry
 
     def remote_mount(self, *args: object, **options: object) -> None:
+        """Is not provided."""
         raise NotImplementedError(explain("mounts", "use a shared file system"))
 
     gather_mount = remote_mount
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._spec.meshes})"
+
+    def _check_request(self) -> None:
+        """Raises an error if this kind of job cannot get hosts here."""
 
     def _add_mesh(self, name: str, count: int) -> None:
         if self.active:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import sys
 from collections.abc import Mapping
 
 from . import holdings
-from .base import DEFAULT_JOB_PATH, IgnoredConfig, JobState, JobTrait, in_main
+from .base import IgnoredConfig, JobTrait, in_main
 from .spec import Spec
 
 
@@ -70,15 +69,7 @@ class KubernetesJob(JobTrait):
             limits = (f"{key}={value}" for key, value in (image_spec.resources or {}).items())
             self._spec.options.update(image=image_spec.image, limits=",".join(limits))
 
-    def apply(self, client_script: str | None = None) -> None:
-        self._check_command_line()
-        super().apply(client_script)
-
-    def state(self, cached_path: str | os.PathLike[str] | None = DEFAULT_JOB_PATH) -> JobState:
-        self._check_command_line()
-        return super().state(cached_path)
-
-    def _check_command_line(self) -> None:
+    def _check_request(self) -> None:
         if in_main(holdings.command_line_count) or not self._spec.meshes:
             return
         words = ["teson", "run", "--on", "kubernetes", "--image", self._spec.options["image"]]

@@ -8,9 +8,11 @@
 
 #include <nlohmann/json.hpp>
 #include <sys/prctl.h>
+#include <unistd.h>
 
 #include "python/actors/binding.h"
 #include "python/actors/owner.h"
+#include "teson/actor/descendants.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/json.h"
 #include "teson/base/log.h"
@@ -38,9 +40,10 @@ Result<Json> start_owner(const Json& request) {
   return Json(true);
 }
 
-// A proc leads a process group, which holds the subprocesses of its actors. Its parent kills that
-// group when the proc dies; when the parent dies first, the proc must.
+// When a proc dies, its parent kills the proc's process group and its other descendants. When the
+// parent dies first, the proc must do that itself.
 void kill_own_group(int) {
+  actor::kill_descendants(::getpid());
   ::kill(0, SIGKILL);
 }
 
@@ -56,6 +59,7 @@ Result<Json> attach(const Json& request) {
   TESON_TRY(auto attached, actor::DynamicActors::attach({.mailbox = mailbox_limits},
                                                         {request.at("secret"), socket_folder}));
   actors = attached.release();
+  actor::mark_descendants();
   std::signal(SIGRTMAX, kill_own_group);
   ::prctl(PR_SET_PDEATHSIG, SIGRTMAX);
   return Json(actors->self());

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -250,7 +251,15 @@ def _tie_to_actor_program():
     if "teson.actor" not in sys.modules:
         return None
     prctl, set_parent_death_signal = ctypes.CDLL(None).prctl, 1
-    return lambda: prctl(set_parent_death_signal, ctypes.c_ulong(signal.SIGTERM))
+    rlimit_locks = 10
+
+    def tie():
+        prctl(set_parent_death_signal, ctypes.c_ulong(signal.SIGTERM))
+        # Without the mark of teson/actor/descendants.h, the run is not killed with a proc before it has saved.
+        _, hard = resource.getrlimit(rlimit_locks)
+        resource.setrlimit(rlimit_locks, (hard, hard))
+
+    return tie
 
 
 def _status_of(path):

@@ -12,6 +12,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "teson/actor/descendants.h"
 #include "teson/base/append.h"
 #include "teson/base/argv.h"
 #include "teson/base/check.h"
@@ -174,6 +175,7 @@ std::optional<ExitStatus> ChildProcess::reap() {
   if (info.si_pid == 0) return std::nullopt;
   // Until it is reaped its number, and so its group's, belongs to no one else.
   ::kill(-pid_, SIGKILL);
+  kill_descendants(pid_);
   if (::waitid(P_PID, static_cast<id_t>(pid_), &info, WEXITED | WNOHANG) < 0) return status_gone();
   reaped_ = true;
   if (info.si_code == CLD_EXITED) return ExitStatus{.code = info.si_status};

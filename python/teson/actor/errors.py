@@ -8,7 +8,7 @@ import dataclasses
 import os
 import traceback
 
-from . import message
+from . import message, services
 
 
 class ActorError(Exception):
@@ -55,6 +55,18 @@ _KNOWN = {
 }
 
 
+_NO_DEBUGGER = (
+    "breakpoint() and pdb do not work in a proc, whose standard input is empty. To debug this "
+    "actor, spawn it in the main process, with this_proc().spawn(…)"
+)
+
+
+def _is_debuggers_exit(error: BaseException) -> bool:
+    """pdb raises BdbQuit at the end of its input. Its newer versions call sys.exit instead."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return bool(frames) and frames[-1].f_globals.get("__name__") in ("bdb", "pdb")
+
+
 @dataclasses.dataclass(frozen=True)
 class Raised:
     """An exception, as the reply to a call. Without a class, the actor has ended instead."""
@@ -75,6 +87,8 @@ class Raised:
         report = f"{where} raised {type(error).__name__}: {trace}"
         if frames:
             report += "\n" + "".join(trace.format()).rstrip()
+        if _is_debuggers_exit(error) and services.own_proc != services.MAIN_PROC:
+            report += f"\n{_NO_DEBUGGER}"
         builtin = next(cls for cls in type(error).__mro__ if _KNOWN.get(cls.__name__) is cls)
         original = b""
         with contextlib.suppress(TypeError):

@@ -46,6 +46,7 @@ class HostedActor:
         self._is_stopping = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._background = _BackgroundTasks(f"{instance.name} (rank {instance.rank.rank})")
         self._supervising: asyncio.Lock | None = None
         self._takes_port: set[int] = set()
         self._unanswered: dict[int, int | None] = {}  # the calls of explicit ports, by their keys
@@ -138,6 +139,7 @@ class HostedActor:
         if any(map(inspect.iscoroutinefunction, methods)):
             self._methods[_SUPERVISE] = self._supervise_async
             self._loop = asyncio.new_event_loop()
+            self._loop.set_task_factory(self._background.create_task)
             name = self._instance.name
             threading.Thread(target=_run_loop, args=(self._loop,), name=name, daemon=True).start()
 
@@ -178,7 +180,8 @@ class HostedActor:
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         assert self._loop
         try:
-            self._loop.call_soon_threadsafe(self._loop.create_task, coroutine)
+            # Unlike create_task, this bypasses the factory that watches the user's tasks.
+            self._loop.call_soon_threadsafe(asyncio.Task, coroutine)
         except RuntimeError:  # The actor has just ended.
             coroutine.close()
 
@@ -215,6 +218,7 @@ class HostedActor:
 
     async def _end_tasks(self) -> None:
         self._is_stopping = True
+        self._background.report_all()
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
             task.cancel()
@@ -250,7 +254,49 @@ class HostedActor:
         return raised.report
 
     def _send_self(self, endpoint: int, call: Message) -> None:
-        native.cast(native.target([services.own_proc], self._instance.actor_id, endpoint), *call)
+        native.cast(native.target([services.own_proc], self._instance.number, endpoint), *call)
+
+
+class _BackgroundTasks:
+    """Prints the exception of a task that nobody awaits.
+
+    asyncio prints it only when the task is garbage collected, so never for `self.task`.
+    """
+
+    # Whoever waits for a failed task needs a few turns of the loop to take its exception.
+    _GRACE_SECONDS = 0.1
+
+    def __init__(self, actor: str) -> None:
+        self._actor = actor
+        self._failed: set[asyncio.Task[Any]] = set()
+
+    def create_task(self, loop: Any, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
+        task.add_done_callback(self._ended)
+        return task
+
+    def report_all(self) -> None:
+        for task in self._failed.copy():
+            self._report(task)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        if _has_unseen_exception(task):
+            self._failed.add(task)
+            task.get_loop().call_later(self._GRACE_SECONDS, self._report, task)
+
+    def _report(self, task: asyncio.Task[Any]) -> None:
+        self._failed.discard(task)
+        if _has_unseen_exception(task) and (error := task.exception()):
+            lines = traceback.format_exception(type(error), error, error.__traceback__)
+            services.warn(
+                f"a background task of {self._actor} has failed, and nothing awaits it:\n"
+                + "".join(lines).rstrip()
+            )
+
+
+def _has_unseen_exception(task: asyncio.Task[Any]) -> bool:
+    """asyncio has no public way to ask this, and `task.exception()` counts as seeing it."""
+    return bool(getattr(task, "_log_traceback", False))
 
 
 def _answer(port: int, result: object) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import dataclasses
+import functools
 import inspect
 import re
 import time
@@ -175,7 +177,17 @@ class HostMesh(Mesh):
         return cast(ProcMesh, procs)
 
 
+@functools.cache
+def _bootstrap_thread() -> concurrent.futures.Executor:
+    """The thread lasts as long as the proc: PR_SET_PDEATHSIG ties a child to its parent thread."""
+    return concurrent.futures.ThreadPoolExecutor(1, "bootstrap")
+
+
 def _bootstrap(procs: ProcMesh, function: bytes, program: script.Program) -> None:
+    _bootstrap_thread().submit(_run_bootstrap, procs, function, program).result()
+
+
+def _run_bootstrap(procs: ProcMesh, function: bytes, program: script.Program) -> None:
     script.adopt(program)
     rank = Point(procs._procs.index(services.own_proc), procs.extent)
     actor.running.set((actor.ActorInstance("bootstrap", services.MAIN, rank, procs), b""))

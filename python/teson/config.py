@@ -1,7 +1,21 @@
-"""Tells a program that imported `monarch.config` what to use instead."""
+"""Accepts the calls of `monarch.config`, and says once that they are ignored."""
 
-from teson.actor import unsupported
+from teson.actor.compat.settings import (
+    ChannelTransport,
+    Encoding,
+    clear_runtime_config,
+    configure,
+    configured,
+    get_global_config,
+    get_runtime_config,
+)
 
-
-def __getattr__(name: str) -> None:
-    unsupported.refuse(unsupported.SETTINGS, name)
+__all__ = [
+    "ChannelTransport",
+    "Encoding",
+    "clear_runtime_config",
+    "configure",
+    "configured",
+    "get_global_config",
+    "get_runtime_config",
+]

@@ -36,6 +36,18 @@ _regions: dict[int, Any] = {}
 _keys = itertools.count()
 
 
+class RDMAReadTransferWarning(Warning):
+    """Monarch's programs filter these three warnings, which Tesón never issues."""
+
+
+class RDMAWriteTransferWarning(Warning):
+    pass
+
+
+class RDMATcpFallbackWarning(Warning):
+    pass
+
+
 def is_ibverbs_available() -> bool:
     return False
 

@@ -221,14 +221,13 @@ def test_a_read_that_overlaps_an_update_is_reported(capsys, monkeypatch):
     ("line", "alternative"),
     [
         ("from teson.job import exec_command", "subprocess.run"),
-        ("from teson.config import configure", "--heartbeat"),
         ("from teson.actor import debug_controller", "teson ps"),
         ("from teson import fetch_shard", "teson.spmd"),
         ("this_proc().activate()", "teson.spmd"),
         ("endpoint(propagate='cached')", "teson.spmd"),
         ("this_host().spawn_procs(proc_bind=[{}])", "sched_setaffinity"),
     ],
-    ids=["job", "config", "debugger", "fetch_shard", "activate", "propagate", "proc_bind"],
+    ids=["job", "debugger", "fetch_shard", "activate", "propagate", "proc_bind"],
 )
 def test_what_is_not_provided_names_its_alternative(line, alternative):
     raised(Exception, lambda: exec(line), "does not provide", alternative)

@@ -6,6 +6,14 @@ from . import process, unsupported
 from .actor import Actor, Context, concurrent_endpoint, endpoint
 from .actor_mesh import Endpoint
 from .channels import Accumulator, Channel, PortReceiver, send
+from .compat import InvalidReferenceReason as InvalidReferenceReason
+from .compat import UndeliverableMessageEnvelope as UndeliverableMessageEnvelope
+from .compat import settings as config  # noqa: F401
+from .compat.settings import ChannelTransport as ChannelTransport
+from .compat.settings import enable_transport as enable_transport
+from .compat.telemetry import get_meter as get_meter
+from .compat.telemetry import span as span
+from .compat.telemetry import traced as traced
 from .errors import ActorError, MeshFailure, SupervisionError, unhandled_fault_hook
 from .future import Future
 from .ports import Port
@@ -21,7 +29,7 @@ from .process import (
     this_host,
     this_proc,
 )
-from .shape import Point, ValueMesh
+from .shape import Extent, Point, ValueMesh
 
 __all__ = [
     "Accumulator",
@@ -30,6 +38,7 @@ __all__ = [
     "Channel",
     "Context",
     "Endpoint",
+    "Extent",
     "Future",
     "HostMesh",
     "MeshFailure",

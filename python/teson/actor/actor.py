@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple, overload
 
 from . import services
-from .actor_mesh import Endpoint, P, R, agents
+from .actor_mesh import ActorMesh, Endpoint, P, R, agents
 from .future import Future
 from .shape import Point
 from .unsupported import Explained, missing
@@ -93,13 +93,33 @@ def endpoints_of(cls: type) -> tuple[str, ...]:
 
 
 @dataclasses.dataclass(frozen=True)
+class ActorId:
+    """Identifies one actor within its program. `actor_name` is the name given to `spawn`."""
+
+    actor_name: str
+    proc_id: int
+    uid: int
+
+    def __str__(self) -> str:
+        return f"{self.actor_name}.{self.uid - services.AGENT}@proc{self.proc_id}"
+
+
+@dataclasses.dataclass(frozen=True)
 class ActorInstance(Explained):
     """`rank` is the actor's position in the ProcMesh `proc_mesh`, on which it was spawned."""
 
     name: str
-    actor_id: int
+    number: int  # which all actors of one mesh share
     rank: Point
     proc_mesh: Any
+
+    @property
+    def actor_id(self) -> ActorId:
+        return ActorId(self.name, self.proc_id, self.number)
+
+    @property
+    def proc_id(self) -> int:
+        return int(self.proc._selected()[0])
 
     @property
     def proc(self) -> Any:
@@ -107,9 +127,20 @@ class ActorInstance(Explained):
 
     def stop(self, reason: str | None = None) -> None:
         """Ends this actor after the messages that it has. That is no failure."""
-        if self.actor_id == services.MAIN:
+        self._agent().stop_actor.call_one(self.number)
+
+    def abort(self, reason: str | None = None) -> None:
+        """Makes this actor fail once its endpoint has returned. Its owner is told the reason."""
+        self._agent().fail_actor.call_one(
+            self.number, f"aborted: {reason or 'no reason given'}"
+        ).get()
+
+    kill = abort
+
+    def _agent(self) -> ActorMesh:
+        if self.number == services.MAIN:
             raise RuntimeError("the main program is no actor that can stop; use sys.exit()")
-        agents(self.proc._selected()).stop_actor.call_one(self.actor_id)
+        return agents([self.proc_id])
 
 
 class Context(NamedTuple):

@@ -8,7 +8,7 @@ import pickle
 import random
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 from . import native, services
 from .errors import ActorError, SupervisionError
@@ -42,6 +42,12 @@ class ActorMesh(Mesh):
     _procs: tuple[int, ...]
     _endpoints: tuple[str, ...]
     _program: int = services.program_field()
+    # proc_mesh.py sets this to ProcMesh, which this module cannot import.
+    _proc_mesh_type: ClassVar[Any]
+
+    def __class_getitem__(cls, actor_class: object) -> type[ActorMesh]:
+        """Allows annotations such as `ActorMesh[Trainer]`."""
+        return cls
 
     def __post_init__(self) -> None:
         for name in YIELDING.intersection(self._endpoints):
@@ -71,6 +77,11 @@ class ActorMesh(Mesh):
     def initialized(self) -> Future[None]:
         """Is ready at once, since `spawn` has waited for the actors' mailboxes."""
         return in_thread(lambda: None)
+
+    @property
+    def _proc_mesh(self) -> Any:
+        """Returns the procs on which the actors were spawned. Monarch's programs use this."""
+        return self._proc_mesh_type(self._region, self._procs, self._program)
 
     def stop(self, reason: str = "") -> Future[None]:
         """Ends the actors after the messages sent so far, and then all that they have spawned."""

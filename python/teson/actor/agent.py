@@ -34,6 +34,11 @@ class Agent(Actor):
         await controller().stopped.call_one((services.own_proc, actor))
 
     @endpoint
+    def fail_actor(self, actor: int, reason: str) -> None:
+        if found := hosted.get(actor):
+            found.fail(reason)
+
+    @endpoint
     def report(self, owner: int, failure: MeshFailure) -> None:
         if actor := hosted.get(owner):
             actor.report(failure)

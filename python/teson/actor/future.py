@@ -115,6 +115,14 @@ class Future(Generic[R]):
         """Is another name for `get`."""
         return self.get(timeout)
 
+    def exception(self, timeout: float | None = None) -> Exception | None:
+        """Blocks like `get`, but returns the exception that `get` would raise, or None."""
+        try:
+            self.get(timeout)
+        except Exception as error:
+            return error
+        return None
+
     def as_asyncio(self) -> asyncio.Future[R]:
         return asyncio.ensure_future(self)
 

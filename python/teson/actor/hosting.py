@@ -56,7 +56,7 @@ class HostedActor:
         return self._instance.name
 
     def start(self, arguments: bytes) -> None:
-        actor = self._instance.actor_id
+        actor = self._instance.number
         hosted[actor] = self
         native.control(
             "host_actor",
@@ -73,6 +73,11 @@ class HostedActor:
             self._start_task(self._run_async(_SUPERVISE, (b"", (failure,), {}), None, None))
         else:
             self._send_self(_SUPERVISE, message.encode_call("__supervise__", b"", (failure,), {}))
+
+    def fail(self, reason: str) -> None:
+        """Ends the actor as a failure, after the message that it is handling. Any thread."""
+        self._failure = self._failure or reason
+        self._send_self(_FAIL, (b"", 0))
 
     def handle(self, endpoint: int, data: memoryview, port: int | None) -> str | None:
         """Returns the report of an exception, if there was one."""

@@ -85,6 +85,9 @@ class ProcMesh(Mesh):
         return tuple(self._procs[rank] for rank in self._region.ranks())
 
 
+ActorMesh._proc_mesh_type = ProcMesh
+
+
 class BootstrapCommand(NamedTuple):
     """Monarch's way to pass `env` to `spawn_procs`."""
 
@@ -197,8 +200,8 @@ def _run_bootstrap(procs: ProcMesh, function: bytes, program: script.Program) ->
 
 def _caller() -> tuple[int, int]:
     running = actor.running.get(None)
-    if running and running[0].actor_id != services.MAIN:
-        return services.own_proc, running[0].actor_id
+    if running and running[0].number != services.MAIN:
+        return services.own_proc, running[0].number
     return services.MAIN_PROC, services.MAIN
 
 

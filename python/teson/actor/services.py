@@ -11,7 +11,7 @@ MAIN_PROC = 0
 AGENT, CONTROLLER, MAIN, FIRST_USER_ACTOR = range(1 << 32, (1 << 32) + 4)
 # In the order of `endpoints_of`. An actor whose class has others does not start.
 ENDPOINTS: dict[int, tuple[str, ...]] = {
-    AGENT: ("apply", "report", "run", "spawn", "stop_actor"),
+    AGENT: ("apply", "fail_actor", "report", "run", "spawn", "stop_actor"),
     CONTROLLER: (
         "address",
         "attach",

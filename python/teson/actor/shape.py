@@ -16,7 +16,12 @@ M = TypeVar("M", bound="Mesh")
 
 
 class Extent(dict[str, int]):
-    """The size of each dimension."""
+    """The size of each dimension: `Extent({"gpus": 8})`, or `Extent(["gpus"], [8])`."""
+
+    def __init__(self, labels: Any = (), sizes: Sequence[int] | None = None) -> None:
+        if sizes is not None and len(labels) != len(sizes):
+            raise ValueError(f"expected a size for each of {labels}, found {sizes}")
+        super().__init__(labels if sizes is None else zip(labels, sizes))
 
     @property
     def labels(self) -> list[str]:
@@ -193,6 +198,9 @@ class ValueMesh(Mesh, Generic[R]):
         if len(values) != 1:
             raise KeyError(f"item() needs an index for each dimension of {self.sizes}")
         return values[0]
+
+    def get(self, rank: int) -> R:
+        return self.values()[rank]
 
     def values(self) -> list[R]:
         return [self._values[rank] for rank in self._region.ranks()]

@@ -5,26 +5,47 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 HOSTS = "use teson.job, or `teson run --nodes N` or `--hosts` with cluster_hosts()"
-SETTINGS = "remove the call; see `teson run --help` for --listen, --encrypt and --heartbeat"
+_NO_TENSOR_ENGINE = (
+    "there is no tensor engine, so compute in endpoints, with teson.spmd and torch.distributed"
+)
+_TOOLS = "use `teson ps`, `teson logs` and `teson trace`"
+_SAME_CODE = "give all hosts the same code and Python"
 _ALTERNATIVES = {
     "attach attach_to_workers hosts_from_config run_worker_loop_forever "
     "run_worker_loop_until_shutdown start_worker_loop_forever": HOSTS,
-    "ChannelTransport config enable_transport": SETTINGS,
-    "activate fetch_shard propagate rank_tensor rank_tensors remote rref": (
-        "there is no tensor engine, so compute in endpoints, with teson.spmd and torch.distributed"
-    ),
-    "debug_controller get_meter span traced": "use `teson ps`, `teson logs` and `teson trace`",
+    "activate call_on_shard_and_fetch coalescing fetch_shard get_active_mesh get_active_stream "
+    "grad_function grad_generator no_mesh propagate rank_tensor rank_tensors remote rref "
+    "slice_mesh to_mesh OpaqueRef RemoteProcessGroup Simulator Stream Tensor": _NO_TENSOR_ENGINE,
+    "debug_controller": _TOOLS,
+    "open_ranked": "send the rank with the value",
     "as_endpoint": "declare the method with @endpoint",
     "returns_future": "use `async def`",
-    "ProcId Uid host_mesh proc_id": "use this_proc(), this_host() and current_actor_name()",
-    "abort kill stop": "call sys.exit() in an endpoint, or stop() on the actor or proc mesh",
-    "sync_workspace with_python_executable": "give all hosts the same code and Python",
+    "ProcId Uid host_mesh": "use this_proc(), this_host() and current_actor_name()",
+    "stop": "call stop() on the actor or proc mesh",
+    "sync_workspace with_python_executable": _SAME_CODE,
     "proc_bind": "call os.sched_setaffinity in the actor's constructor",
+}
+# By the first part of a module's name after `monarch.`.
+_MODULE_ALTERNATIVES = {
+    "builtins common controller fetch gradient mesh_controller simulator tensor_engine": (
+        _NO_TENSOR_ENGINE
+    ),
+    "distributed_telemetry monarch_dashboard": _TOOLS,
+    "gather_mount remotemount": _SAME_CODE,
+    "job tools": "get hosts from a job class of monarch.job, or from `teson run`",
 }
 
 
 def explain(name: str, alternative: str) -> str:
     return f"Tesón does not provide Monarch's {name}: {alternative} (docs/guides/from_monarch.md)"
+
+
+def explain_module(module: str) -> str:
+    """Returns the error text for a module below `monarch` that has no alias."""
+    for names, alternative in _MODULE_ALTERNATIVES.items():
+        if module.split(".")[1] in names.split():
+            return explain(f"module {module}", alternative)
+    return explain(f"module {module}", "import from monarch.actor, .job, .rdma or .spmd")
 
 
 def missing(owner: str, name: str, known: type[Exception] = AttributeError) -> Exception:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import functools
 import os
 import secrets
 import time
@@ -12,6 +11,7 @@ from typing import Any, Callable, TypeVar, cast
 
 from teson.actor import HostMesh, services
 from teson.actor.actor_mesh import agents
+from teson.actor.compat.telemetry import say_telemetry_is_ignored
 from teson.actor.proc_mesh import POLL_SECONDS, result_of
 from teson.actor.unsupported import explain
 
@@ -132,7 +132,7 @@ class JobTrait:
 
     def enable_telemetry(self: J, *args: object, **options: object) -> J:
         """Does nothing, and says so once."""
-        _say_that_telemetry_is_ignored()
+        say_telemetry_is_ignored()
         return self
 
     enable_admin = enable_telemetry
@@ -166,8 +166,3 @@ def in_main(function: Callable[..., R], *args: Any) -> R:
     if services.own_proc == services.MAIN_PROC:
         return function(*args)
     return cast(R, result_of(agents([services.MAIN_PROC]).run.call_one(function, *args)))
-
-
-@functools.cache
-def _say_that_telemetry_is_ignored() -> None:
-    services.warn("Monarch's telemetry is ignored; use `teson ps`, `teson logs` and `teson trace`")

@@ -1,5 +1,6 @@
 #include "python/actors/output_relay.h"
 
+#include <algorithm>
 #include <ctime>
 #include <mutex>
 #include <string_view>
@@ -28,6 +29,17 @@ std::string time_of_day() {
   ::localtime_r(&time.tv_sec, &local);
   return fmt::format("{:02}:{:02}:{:02}.{:03}", local.tm_hour, local.tm_min, local.tm_sec,
                      time.tv_nsec / 1'000'000);
+}
+
+// Returns what stays of a line after its carriage returns.
+std::string_view last_drawing(std::string_view line) {
+  line = line.substr(0, line.find_last_not_of('\r') + 1);
+  return line.substr(line.rfind('\r') + 1);
+}
+
+std::size_t utf8_characters(std::string_view text) {
+  const auto begins_character = [](unsigned char byte) { return (byte & 0xc0U) != 0x80U; };
+  return static_cast<std::size_t>(std::ranges::count_if(text, begins_character));
 }
 
 }  // namespace
@@ -105,20 +117,32 @@ void OutputRelay::emit(Stream& stream, const std::string& bytes, bool is_last) {
   std::string& text = stream.unfinished += bytes;
   std::size_t complete = text.rfind('\n') + 1;
   if (is_last || text.size() - complete >= read_bytes) complete = text.size();
-  if (complete == 0) return;
+  if (complete == 0 && bytes.empty()) return;
   const std::string time = time_of_day();
   std::string shown;
   std::string logged;
   for (std::string_view rest(text.data(), complete); !rest.empty();) {
     const std::string_view line = take_line(rest);
-    shown += fmt::format("[{}] {}\n", stream.source.label, line);
+    shown += show(stream.source, line, true) + '\n';
     logged += fmt::format("{} {}\n", time, line);
   }
   text.erase(0, complete);
+  if (text.find('\r') != std::string::npos) shown += show(stream.source, text, false);
   // A full disk or a closed terminal must not end the program.
   if (const auto log = open_file(stream.source.log, O_WRONLY | O_CREAT | O_APPEND))
     (void)write_all(log->get(), logged, stream.source.log);
   (void)write_all(STDOUT_FILENO, shown, "standard output");
+}
+
+// The bars of several procs take turns on one line. Another proc's complete line goes below a bar.
+std::string OutputRelay::show(const Source& source, std::string_view line, bool is_complete) {
+  const std::string text = fmt::format("[{}] {}", source.label, last_drawing(line));
+  const std::size_t width = utf8_characters(text);
+  const std::size_t old_width = std::exchange(drawing_width_, is_complete ? 0 : width);
+  const bool is_same_proc = std::exchange(drawing_proc_, source.proc) == source.proc;
+  if (old_width == 0) return text;
+  if (is_complete && !is_same_proc) return '\n' + text;
+  return '\r' + text + std::string(old_width - std::min(old_width, width), ' ');
 }
 
 }  // namespace teson::python

@@ -10,12 +10,15 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
+#include "apps/teson/session_arguments.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/json.h"
 #include "teson/cluster/hosts/hosts.h"
 #include "teson/cluster/launchers/kubernetes.h"
+#include "teson/cluster/programs.h"
+#include "teson/cluster/submit.h"
 #include "teson/console/output.h"
 #include "teson/data/installed_python.h"
 
@@ -27,6 +30,8 @@ constexpr std::size_t script_bytes_max = 1'000'000;
 
 struct RunArguments {
   std::vector<std::string> command;  ///< the script and its arguments
+  bool is_module = false;
+  bool aliases_monarch = false;
   cluster::HostsWanted hosts;
   std::string health = "act";
   double heartbeat_s = to_seconds(actor::default_heartbeat);
@@ -39,19 +44,30 @@ struct RunArguments {
 
 Result<void> submit_script(RunArguments arguments) {
   const std::filesystem::path script = arguments.command.front();
-  const std::string name = cluster::kubernetes_name(script.stem().string());
+  const std::string name = cluster::kubernetes_name(arguments.is_module ? default_name(script, true)
+                                                                        : script.stem().string());
   arguments.pods.nodes = arguments.hosts.count;
   arguments.pods.spares = arguments.hosts.spares;
   arguments.pods.encrypt = arguments.hosts.encrypt;
   arguments.pods.words.assign(arguments.command.begin() + 1, arguments.command.end());
-  TESON_TRY(const auto source, read_file(script, script_bytes_max));
-  arguments.pods.digest =
-      fmt::format("{:016x}", hash64(source + cluster::shell_command(arguments.pods.words)));
+  std::string source = "# The pods run the module " + script.string() + "\n";
+  if (!arguments.is_module) {
+    TESON_TRY(source, read_file(script, script_bytes_max));
+  }
+  cluster::complete_pods(arguments.pods, arguments.hosts.variables,
+                         hash64(source + cluster::shell_command(arguments.pods.words)),
+                         arguments.print);
+  arguments.pods.words.insert(arguments.pods.words.begin(),
+                              arguments.is_module ? script.string() : "/teson/" + name + ".py");
   std::string options = fmt::format(
       "--health={} --heartbeat={} --spare-timeout={} --without-spare={}", arguments.health,
       arguments.heartbeat_s, arguments.spare_timeout_s, arguments.without_spare);
   if (const int gpus = cluster::gpus_of(arguments.pods); gpus > 0)
     options += fmt::format(" --gpus-per-node={}", gpus);
+  if (arguments.is_module) options += " -m";
+  if (arguments.aliases_monarch) options += " --monarch";
+  if (!arguments.hosts.interface.empty())
+    options += " --interface=" + cluster::shell_word(arguments.hosts.interface);
   TESON_TRY(const auto objects,
             cluster::kubernetes_script_objects(name, source, options, arguments.pods));
   if (arguments.print) {
@@ -67,15 +83,55 @@ Result<void> submit_script(RunArguments arguments) {
   return cluster::follow_kubernetes_job(name, {});
 }
 
+Result<void> check_run_hosts(cluster::HostsWanted hosts) {
+  if (!hosts.listen.empty() && hosts.count == 0 && hosts.names.empty())
+    return fail(ErrorKind::invalid, "--listen: say how many hosts to wait for (--nodes)");
+  if (hosts.count == 0)
+    hosts.count =
+        hosts.names.empty() ? cluster::slurm_nodes() : static_cast<int>(hosts.names.size());
+  TESON_TRY_VOID(cluster::check_hosts(hosts));
+  if (!hosts.interface.empty()) TESON_TRY_VOID(cluster::listen_address(hosts));
+  return {};
+}
+
+/// Sets the variables of --env and --interface, and returns their names, which procs get too.
+std::vector<std::string> export_variables(const cluster::HostsWanted& hosts) {
+  auto variables = cluster::named_variables(hosts.variables);
+  const auto add_default = [&](const char* name, const std::string& value) {
+    const std::string own = cluster::variable(name);
+    variables.emplace(name, own.empty() ? value : own);
+  };
+  if (!hosts.interface.empty()) {
+    add_default("NCCL_SOCKET_IFNAME", "=" + hosts.interface);
+    add_default("GLOO_SOCKET_IFNAME", hosts.interface);
+  }
+  std::vector<std::string> names;
+  for (const auto& [name, value] : variables) {
+    ::setenv(name.c_str(), value.c_str(), 1);
+    names.push_back(name);
+  }
+  return names;
+}
+
+std::string python_path(bool aliases_monarch) {
+  const std::filesystem::path package_parent = data::python_package_parent();
+  std::string path = package_parent.string();
+  if (const std::string others = cluster::variable("PYTHONPATH"); !others.empty())
+    path = fmt::format("{}:{}", others, path);
+  if (!aliases_monarch) return path;
+  return fmt::format("{}:{}", (package_parent / "teson/monarch/site").string(), path);
+}
+
 /// Returns only on failure. python/teson/actor/process.py reads TESON_ACTOR_HOSTS.
 Result<void> exec_script(RunArguments arguments) {
   const cluster::HostsWanted& hosts = arguments.hosts;
-  TESON_TRY_VOID(cluster::check_hosts(hosts));
-  if (!hosts.listen.empty() && hosts.count == 0 && hosts.names.empty())
-    return fail(ErrorKind::invalid, "--listen: say how many hosts to wait for (--nodes)");
+  TESON_TRY_VOID(check_run_hosts(hosts));
   const std::string wanted = dump_json({{"nodes", hosts.count},
                                         {"names", hosts.names},
                                         {"listen", hosts.listen},
+                                        {"interface", hosts.interface},
+                                        {"container", hosts.container.text},
+                                        {"variables", export_variables(hosts)},
                                         {"encrypt", hosts.encrypt},
                                         {"spares", hosts.spares},
                                         {"gpus_per_node", arguments.pods.gpus_per_node},
@@ -84,11 +140,9 @@ Result<void> exec_script(RunArguments arguments) {
                                         {"spare_timeout", arguments.spare_timeout_s},
                                         {"without_spare", arguments.without_spare}});
   ::setenv("TESON_ACTOR_HOSTS", wanted.c_str(), 1);
-  std::string path = data::python_package_parent().string();
-  if (const std::string others = cluster::variable("PYTHONPATH"); !others.empty())
-    path = fmt::format("{}:{}", others, path);
-  ::setenv("PYTHONPATH", path.c_str(), 1);
+  ::setenv("PYTHONPATH", python_path(arguments.aliases_monarch).c_str(), 1);
   ::setenv("PYTHONUNBUFFERED", "1", 0);
+  if (arguments.is_module) arguments.command.insert(arguments.command.begin(), "-m");
   arguments.command.insert(arguments.command.begin(), data::choose_python(""));
   const Error error = exec_program(arguments.command);
   return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
@@ -96,7 +150,7 @@ Result<void> exec_script(RunArguments arguments) {
 
 Result<void> run_program(const RunArguments& arguments) {
   std::error_code code;
-  if (!std::filesystem::is_regular_file(arguments.command.front(), code)) {
+  if (!arguments.is_module && !std::filesystem::is_regular_file(arguments.command.front(), code)) {
     return fail(ErrorKind::invalid, "expected a Python script, but there is no file '{}'",
                 arguments.command.front());
   }
@@ -140,6 +194,11 @@ void add_run(Commands& commands) {
   auto& pods = arguments->pods;
   command->positionals_at_end();
   command->add_option("script", arguments->command, "Python script and its arguments")->required();
+  command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
+  command->add_flag(
+      "--monarch", arguments->aliases_monarch,
+      "Make `import monarch` load Tesón, in the program, its procs and its libraries");
+  add_env_option(*command, hosts.variables, "the program and all procs");
   command->add_option("--nodes", hosts.count, "Number of hosts, from SLURM, Kubernetes or --listen")
       ->check(number_from(1, 100'000));
   command
@@ -150,11 +209,18 @@ void add_run(Commands& commands) {
   command->add_option(
       "--listen", hosts.listen,
       "tcp:HOST:PORT at which other hosts reach this one; port 0 picks a free port");
+  command->add_option(
+      "--interface", hosts.interface,
+      "Network interface for messages, and for NCCL's and Gloo's sockets, such as ib0");
+  command->add_option(
+      "--container", hosts.container.text,
+      "Run the hosts' agents and procs in a container: srun's options for Pyxis, such as "
+      "'--container-image=IMAGE', or a command, such as 'apptainer exec --nv IMAGE'");
   command->add_flag("--encrypt", hosts.encrypt, "Encrypt all messages between hosts (TLS 1.3)");
   add_host_failure_options(*command, *arguments);
   auto* on = command->add_option("--on", arguments->on, "kubernetes: run as a Job of --nodes pods")
                  ->check(CLI::IsMember({"kubernetes"}))
-                 ->excludes("--hosts", "--listen");
+                 ->excludes("--hosts", "--listen", "--container");
   command->add_option("--image", pods.image, "Container image with Tesón installed")->needs(on);
   command->add_option("--claim", pods.claim, "PersistentVolumeClaim for the working directory")
       ->needs(on);

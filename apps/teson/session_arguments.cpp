@@ -139,6 +139,18 @@ void add_monitoring(CLI::App& command, cluster::MonitorOptions& monitor) {
 
 }  // namespace
 
+void add_env_option(CLI::App& command, std::vector<std::string>& variables,
+                    const std::string& receivers) {
+  command
+      .add_option("--env", variables,
+                  fmt::format("Set a variable for {}. NAME alone passes on its value here, which "
+                              "keeps secrets off the command line. Repeatable",
+                              receivers))
+      ->type_name("NAME[=VALUE]")
+      ->check(check_variable)
+      ->allow_extra_args(false);
+}
+
 void add_session_options(CLI::App& command, SessionArguments& arguments) {
   add_overrides(command, arguments.overrides);
   command
@@ -161,13 +173,7 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
   add_machines(command, arguments);
   add_kubernetes(command, arguments);
   add_monitoring(command, arguments.session.monitor);
-  command
-      .add_option("--env", arguments.session.hosts.variables,
-                  "Set a variable for the controller and all workers. NAME alone passes on its "
-                  "value here, which keeps secrets off the command line. Repeatable")
-      ->type_name("NAME[=VALUE]")
-      ->check(check_variable)
-      ->allow_extra_args(false);
+  add_env_option(command, arguments.session.hosts.variables, "the controller and all workers");
   command.add_flag("--start-anew", arguments.session.start_anew,
                    "Begin a new run, and move the run directory's contents to previous-N/. Files "
                    "that a script has saved elsewhere stay, and it may still load them");

@@ -24,6 +24,10 @@ struct SessionArguments {
 
 void add_session_options(CLI::App& command, SessionArguments& arguments);
 
+/// Adds --env. `receivers` completes "Set a variable for".
+void add_env_option(CLI::App& command, std::vector<std::string>& variables,
+                    const std::string& receivers);
+
 /// Of a script's run: "train" for train.py, and "sft" for trl.scripts.sft.
 std::string default_name(const std::string& script, bool is_module);
 

@@ -92,7 +92,8 @@ cluster::HostsWanted hosts_wanted(const Json& request) {
           .encrypt = request.value("encrypt", false),
           .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
           .gpus_per_node = request.value("gpus_per_node", 0),
-          .interface = request.value("interface", "")};
+          .interface = request.value("interface", ""),
+          .container = {request.value("container", "")}};
 }
 
 SparePolicy spare_policy(const Json& request) {

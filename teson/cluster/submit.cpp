@@ -29,6 +29,20 @@ namespace teson::cluster {
 
 using namespace std::chrono_literals;
 
+void complete_pods(PodsWanted& pods, const std::vector<std::string>& variables,
+                   std::uint64_t digest, bool is_printed) {
+  for (const auto& [name, value] : named_variables(variables)) {
+    const bool may_be_secret = contains(variables, name);
+    if (!may_be_secret) digest = hash64(name + value, digest);
+    pods.variables[name] = value;
+    if (!may_be_secret || !is_printed) continue;
+    pods.variables[name].reset();
+    console::tell_message(fmt::format(
+        "the value of {0} is not printed; add env.{0} to the Secret, or use --secret", name));
+  }
+  pods.digest = fmt::format("{:016x}", digest);
+}
+
 std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config) {
   std::vector<std::string> words;
   if (const int gpus = options.hosts.gpus_per_node; gpus > 0)
@@ -100,16 +114,7 @@ PodsWanted with_workload(const job::Config& given, const SessionOptions& options
   }
   for (const auto& [path, text] : pods.code)
     digest = hash64(path + text, digest);
-  for (const auto& [name, value] : named_variables(options.hosts.variables)) {
-    const bool may_be_secret = contains(options.hosts.variables, name);
-    if (!may_be_secret) digest = hash64(name + value, digest);
-    pods.variables[name] = value;
-    if (!may_be_secret || !options.dry_run) continue;
-    pods.variables[name].reset();
-    console::tell_message(fmt::format(
-        "the value of {0} is not printed; add env.{0} to the Secret, or use --secret", name));
-  }
-  pods.digest = fmt::format("{:016x}", digest);
+  complete_pods(pods, options.hosts.variables, digest, options.dry_run);
   return pods;
 }
 

@@ -8,6 +8,11 @@
 
 namespace teson::cluster {
 
+/// Gives the pods the variables of --env, and their digest. `digest` covers the rest of what they
+/// run. Manifests that are printed get no value that may be a secret.
+void complete_pods(PodsWanted& pods, const std::vector<std::string>& variables,
+                   std::uint64_t digest, bool is_printed);
+
 /// The options of this command that `teson train` needs to run the same session elsewhere.
 std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config);
 

@@ -15,7 +15,7 @@ PACKAGE = SOURCE / "python/teson"
 LAYERS = """program loss common replay moe storage actor job torchrun models hf models.hooks
 models.export prepare launch launch.compat launch.runtime launch.tensor launch.state launch.data
 launch.step launch.job launch.current launch.main_process launch.integrations launch.preflight
-launch.command launch.standby launch.worker""".split()
+launch.command launch.standby launch.worker monarch""".split()
 NOT_FOR_LAUNCH = ("models", "hf", "prepare")
 TABLES = {
     "launch": "launch/compat.py",

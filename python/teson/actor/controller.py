@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-import json
 import os
 import sys
 from typing import Any, Callable
 
-from . import native, services
+from . import native, services, startup
 from .actor import Actor, concurrent_endpoint, endpoint
 from .actor_mesh import ActorMesh, agents
 from .errors import SupervisionError
@@ -18,11 +17,6 @@ from .future import in_thread
 from .ownership import PROC, Address, Ownership
 from .proc_mesh import HostMesh, ProcMesh
 from .shape import Region
-
-_PROC_MAIN = (
-    "import sys; sys.path[0:0] = sys.argv[1:2]; sys.path = [p for p in sys.path if p]; "
-    "from teson.actor.process import serve; serve()"
-)
 
 # A host, as its pool and its index there. The program's own host is in no pool.
 Place = tuple[str, int]
@@ -57,8 +51,9 @@ class Controller(Actor):
         """Returns None until they are all there."""
         if self._host_count is None:
             programs = str((native.PACKAGE / "bin").resolve())
+            python = "python3" if self._options.get("container") else sys.executable
             self._host_count, address = native.control(
-                "launch", programs=programs, python=sys.executable, **self._options
+                "launch", programs=programs, python=python, **self._options
             )
             if self._host_count:
                 self._address = address
@@ -115,13 +110,10 @@ class Controller(Actor):
         candidates = itertools.chain([name], (f"{name}-{n}" for n in itertools.count(2)))
         name = next(each for each in candidates if each not in self._meshes.values())
         sizes = {**hosts.sizes, **per_host}
-        program = {
-            "argv": sys.argv,
-            "path": sys.path,
-            "cwd": os.getcwd(),
-            "id": services.program_id,
-        }
-        own = {"TESON_ACTOR_PROGRAM": json.dumps(program, default=str)}
+        is_from_command_line = places[0] != _OWN_PLACE and not places[0][0]
+        in_container = is_from_command_line and bool(self._options.get("container"))
+        given = {key: os.environ.get(key, "") for key in self._options.get("variables", ())}
+        own = startup.environment(in_container)
         started = native.control(
             "spawn_procs",
             name=name,
@@ -129,9 +121,8 @@ class Controller(Actor):
             pool=hosts._pool,
             beside=hosts._beside or services.MAIN_PROC,
             per_host=per_host if hosts._beside is None else sizes,
-            # The last word is for people who read the process list.
-            command=[sys.executable, "-u", "-c", _PROC_MAIN, str(native.PACKAGE.parent), name],
-            environments=[{**env, **own} for env in envs],
+            command=startup.command(name, in_container),
+            environments=[{**given, **env, **own} for env in envs],
         )
         if not started:
             return None

@@ -17,7 +17,7 @@ import time
 import traceback
 from typing import Any, Callable, cast
 
-from . import hosting, message, native, services
+from . import hosting, message, native, services, startup
 from .actor import Actor, ActorInstance, Context, running
 from .actor_mesh import agents, controller
 from .agent import FOREVER_SECONDS, Agent
@@ -144,6 +144,8 @@ def _start() -> None:
             services.program_id = secrets.randbits(63)
             path = script.main_path()
             options = json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}"))
+            if options.get("container"):
+                startup.hide_installation()
             native.init(hosting.handle, hosting.destroy, _failed)
             _take_folder(
                 path if os.path.isfile(path) else "python",
@@ -158,13 +160,7 @@ def _start() -> None:
 def serve() -> None:
     """Is the main function of a proc."""
     faulthandler.enable(all_threads=False)
-    program = json.loads(os.environ.pop("TESON_ACTOR_PROGRAM"))
-    sys.argv, sys.path = program["argv"], program["path"]
-    services.program_id = program["id"]
-    try:
-        os.chdir(program["cwd"])
-    except OSError as error:
-        print(f"teson: staying in {os.getcwd()}: {error}", file=sys.stderr)
+    startup.adopt_program()
     native.init(hosting.handle, hosting.destroy, _failed)
     services.own_proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
     # The runtime has unset its ticket, which may hold the secret, but Python keeps a copy.

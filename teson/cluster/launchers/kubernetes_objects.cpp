@@ -323,15 +323,14 @@ Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const Po
 
 Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
                                                     const std::string& source,
-                                                    const std::string& options, PodsWanted wanted) {
+                                                    const std::string& options,
+                                                    const PodsWanted& wanted) {
   TESON_TRY_VOID(check_name(name, "the script's name", "rename the file"));
   if (std::ranges::any_of(wanted.words, [](const auto& word) { return contains(word, '\n'); }))
     return fail(ErrorKind::invalid, "--on kubernetes: an argument has a line break; remove it");
-  const std::string file = name + ".py";
-  wanted.words.insert(wanted.words.begin(), "/teson/" + file);
   return objects_of({.name = name,
                      .command = "run " + options,
-                     .file = file,
+                     .file = name + ".py",
                      .contents = quoted(source),
                      .needs_gpus = true},
                     wanted);

@@ -62,10 +62,11 @@ struct KubernetesObjects {
 /// cluster would take.
 Result<KubernetesObjects> kubernetes_objects(const job::Config& config, const PodsWanted& wanted);
 
-/// The same for `teson run`: the Secret holds the Python script, and `words` are its arguments.
-/// `options` are further options of `teson run`, quoted for a shell.
+/// The same for `teson run`: the pods find `source` in /teson/NAME.py, and `words` are the program
+/// and its arguments. `options` are further options of `teson run`, quoted for a shell.
 Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
                                                     const std::string& source,
-                                                    const std::string& options, PodsWanted wanted);
+                                                    const std::string& options,
+                                                    const PodsWanted& wanted);
 
 }  // namespace teson::cluster

@@ -3,12 +3,14 @@
     teson run examples/python/grpo.py [SEED]
 
 Kill any process, or a host if there is a spare: the run goes on, and ends with the same reward.
+If you kill the main program, the same command resumes from its last save, in runs/.
 """
 
 from __future__ import annotations
 
 import asyncio
 import collections
+import pathlib
 import sys
 from typing import Any
 
@@ -22,6 +24,7 @@ from teson.spmd import setup_torch_elastic_env
 
 STEPS, PROMPTS, GROUP, DIGITS, WIDTH = 100, 16, 8, 3, 32
 TRIES_MAX = 5
+SAVE_EVERY = 10
 ALL = torch.cartesian_prod(*[torch.arange(10)] * DIGITS)
 HELD_OUT, TRAINING = ALL[::7], ALL[torch.arange(len(ALL)) % 7 != 0]
 
@@ -102,6 +105,16 @@ class Driver:
         self.seed = seed
         self.step = 0
         self.checkpoint = None
+        self.file = pathlib.Path(f"runs/grpo-{seed}.pt")
+        if self.file.exists():
+            self.step, self.checkpoint = torch.load(self.file)
+            print(f"resuming from step {self.step}")
+
+    def save(self) -> None:
+        partial = self.file.with_suffix(".partial")
+        partial.parent.mkdir(exist_ok=True)
+        torch.save((self.step, self.checkpoint), partial)
+        partial.replace(self.file)
 
     def run(self, hosts: actor.HostMesh) -> None:
         per_host = {"cpus": 3 if len(hosts) == 1 else 2}
@@ -116,6 +129,7 @@ class Driver:
                     raise
                 print(f"restarting: {error}")
             procs.stop().get()
+        self.file.unlink()
 
     def train(self, procs: actor.ProcMesh) -> None:
         setup_torch_elastic_env(procs)
@@ -128,6 +142,8 @@ class Driver:
             rollouts = generators.generate.call(1000 * self.seed + self.step).get()
             self.checkpoint = trainer.update.call_one(rollouts.values()).get()
             self.step += 1
+            if self.step % SAVE_EVERY == 0:
+                self.save()
 
 
 async def sync_weights(*meshes: PolicyHolder) -> None:

@@ -69,6 +69,17 @@ def test_grpo_learns_on_three_seeds_and_kills_change_nothing(case):
     assert curves[0] == rewards_of(finish(case, start(case, GRPO, "0"), seconds=300))
 
 
+def test_grpo_resumes_from_disk_after_its_main_program_is_killed(case):
+    undisturbed = rewards_of(finish(case, start(case, GRPO), seconds=300))
+    killed = start(case, GRPO)
+    wait_until(lambda: "step 60:" in killed.text(), 300, killed.text)
+    killed.process.kill()
+    before = finish(case, killed, -signal.SIGKILL)
+    after = finish(case, start(case, GRPO), seconds=300)
+    assert int(re.search(r"resuming from step (\d+)", after)[1]) >= 60, after
+    assert rewards_of(before + after) == undisturbed
+
+
 def test_grpo_across_network_namespaces(case):
     with Cluster(2, case.folder, apart=case.folder / "runs") as cluster:
         how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}

@@ -25,6 +25,7 @@
 #include "teson/base/file.h"
 #include "teson/base/world.h"
 #include "teson/cluster/hosts/allocation.h"
+#include "teson/cluster/hosts/deep_check_runner.h"
 #include "teson/cluster/hosts/host_files.h"
 #include "teson/cluster/hosts/machine_health.h"
 #include "teson/cluster/launchers/agents.h"
@@ -143,6 +144,9 @@ Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, const HostA
     });
     proc.serve<cluster::HostFiles>(
         [](const actor::ProcContext&) { return std::make_unique<cluster::OwnFiles>(); });
+    proc.serve<cluster::DeepCheckRunner>([&](const actor::ProcContext&) {
+      return std::make_unique<cluster::DeepCheckRunner>(proc);
+    });
     proc.serve<cluster::MachineHealth>([&](const actor::ProcContext&) {
       return std::make_unique<cluster::OwnHealth>(proc, flags.leaves);
     });

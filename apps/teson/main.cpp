@@ -51,7 +51,7 @@ constexpr std::pair<const char*, const char*> headings[] = {
     {"Nodes",
      "--nnodes --nproc-per-node --nodes --min-nodes --gpus-per-node --spares --hosts --listen "
      "--interface --sbatch --container --from-here --encrypt --health --dry-run "
-     "--spare-timeout --without-spare --heartbeat "},
+     "--deep-check --deep-check-timeout --spare-timeout --without-spare --heartbeat "},
     {"A launcher on each node",
      "--standalone --rdzv-backend --rdzv-endpoint --rdzv-id --node-rank --master-addr "
      "--master-port --rdzv-conf --local-addr "},

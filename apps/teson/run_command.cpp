@@ -8,6 +8,7 @@
 #include <nlohmann/json.hpp>
 
 #include "apps/teson/commands.h"
+#include "apps/teson/deep_check_options.h"
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
 #include "apps/teson/session_arguments.h"
@@ -64,6 +65,8 @@ Result<void> submit_script(RunArguments arguments) {
       arguments.heartbeat_s, arguments.spare_timeout_s, arguments.without_spare);
   if (const int gpus = cluster::gpus_of(arguments.pods); gpus > 0)
     options += fmt::format(" --gpus-per-node={}", gpus);
+  for (const std::string& word : arguments.hosts.deep_check.words())
+    options += " " + cluster::shell_word(word);
   if (arguments.is_module) options += " -m";
   if (arguments.aliases_monarch) options += " --monarch";
   if (!arguments.hosts.interface.empty())
@@ -126,6 +129,10 @@ std::string python_path(bool aliases_monarch) {
 Result<void> exec_script(RunArguments arguments) {
   const cluster::HostsWanted& hosts = arguments.hosts;
   TESON_TRY_VOID(check_run_hosts(hosts));
+  const bool is_alone = hosts.count == 0 && hosts.names.empty() && cluster::slurm_nodes() == 0;
+  if (const auto warning = is_alone ? cluster::check_only_host(hosts.deep_check, {}) : "";
+      !warning.empty())
+    console::tell("teson: {}\n", warning);
   const std::string wanted = dump_json({{"nodes", hosts.count},
                                         {"names", hosts.names},
                                         {"listen", hosts.listen},
@@ -136,6 +143,8 @@ Result<void> exec_script(RunArguments arguments) {
                                         {"spares", hosts.spares},
                                         {"gpus_per_node", arguments.pods.gpus_per_node},
                                         {"health", arguments.health},
+                                        {"deep_check", hosts.deep_check.command},
+                                        {"deep_check_timeout", hosts.deep_check.timeout_s},
                                         {"heartbeat", arguments.heartbeat_s},
                                         {"spare_timeout", arguments.spare_timeout_s},
                                         {"without_spare", arguments.without_spare}});
@@ -148,7 +157,8 @@ Result<void> exec_script(RunArguments arguments) {
   return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
 }
 
-Result<void> run_program(const RunArguments& arguments) {
+Result<void> run_program(RunArguments arguments) {
+  arguments.hosts.health = enum_value<cluster::HealthMode>(arguments.health).value();
   std::error_code code;
   if (!arguments.is_module && !std::filesystem::is_regular_file(arguments.command.front(), code)) {
     return fail(ErrorKind::invalid, "expected a Python script, but there is no file '{}'",
@@ -177,6 +187,7 @@ void add_host_failure_options(CLI::App& command, RunArguments& arguments) {
                   "Policy for unhealthy hosts: ignore, observe (log only) or act (use spares)")
       ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
       ->capture_default_str();
+  add_deep_check_options(command, arguments.hosts.deep_check);
   command
       .add_option("--heartbeat", arguments.heartbeat_s,
                   "Seconds between heartbeats; a host that misses two counts as dead")

@@ -7,6 +7,7 @@
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
 
+#include "apps/teson/deep_check_options.h"
 #include "apps/teson/number_range.h"
 #include "apps/teson/pod_options.h"
 #include "teson/base/enum_value.h"
@@ -86,6 +87,7 @@ void add_machines(CLI::App& command, SessionArguments& arguments) {
           "Policy for unhealthy hosts: ignore, observe (log only) or act (migrate to spares)")
       ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
       ->capture_default_str();
+  add_deep_check_options(command, hosts.deep_check);
 }
 
 void add_kubernetes(CLI::App& command, SessionArguments& arguments) {

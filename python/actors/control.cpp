@@ -93,7 +93,9 @@ cluster::HostsWanted hosts_wanted(const Json& request) {
           .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
           .gpus_per_node = request.value("gpus_per_node", 0),
           .interface = request.value("interface", ""),
-          .container = {request.value("container", "")}};
+          .container = {request.value("container", "")},
+          .deep_check = {request.value("deep_check", ""),
+                         request.value("deep_check_timeout", cluster::DeepCheck().timeout_s)}};
 }
 
 SparePolicy spare_policy(const Json& request) {

@@ -48,13 +48,14 @@ void HostPlaces::replace_absent() {
 
 void HostPlaces::replace_if_needed(std::size_t index) {
   const actor::Host old = places_[index].agent->host;
-  if (!old.is_gone() && !unhealthy_.contains(old.name())) return;
+  const bool is_under_check = under_check_.contains(old.name());
+  if (!old.is_gone() && !unhealthy_.contains(old.name()) && !is_under_check) return;
   std::erase_if(spares_, [](const auto& spare) { return spare->host.is_gone(); });
   std::ranges::stable_partition(
       spares_, [&](const auto& spare) { return !unhealthy_.contains(spare->host.name()); });
   const auto found = std::ranges::find_if(spares_, [&](const auto& spare) {
     const std::string name = spare->host.name();
-    if (unhealthy_.contains(name) && !old.is_gone()) return false;
+    if (under_check_.contains(name) || (unhealthy_.contains(name) && !old.is_gone())) return false;
     // A second agent of a machine that has another index would share that machine's GPUs.
     return name == old.name() || std::ranges::none_of(places_, [&](const Place& place) {
              return place.agent->host.name() == name;
@@ -63,8 +64,9 @@ void HostPlaces::replace_if_needed(std::size_t index) {
   if (found == spares_.end()) return;
   say_(fmt::format("host '{}' replaces '{}' as host {}", (*found)->host.name(), old.name(), index));
   // An unhealthy host does not become a spare, since older procs may still use its GPUs.
-  places_[index] = {*found};
+  const Place left = std::exchange(places_[index], {*found});
   spares_.erase(found);
+  if (is_under_check) spares_.push_back(left.agent);
 }
 
 Result<HostPlaces::Agents> HostPlaces::choose(const actor::Region& region) {
@@ -78,6 +80,7 @@ Result<HostPlaces::Agents> HostPlaces::choose(const actor::Region& region) {
     Place& place = places_.at(index);
     replace_if_needed(index);
     chosen.push_back(place.agent);
+    must_wait |= under_check_.contains(place.agent->host.name());
     if (!place.agent->host.is_gone()) {
       living.push_back(place.agent);
       continue;

@@ -43,6 +43,9 @@ class HostPlaces {
   void replace_absent();
   void set_unhealthy(const std::string& name) { unhealthy_.insert(name); }
   void set_healthy(const std::string& name) { unhealthy_.erase(name); }
+  /// A host that runs the deep check gets no procs. If a spare takes its index, it becomes a spare.
+  void begin_check(const std::string& name) { under_check_.insert(name); }
+  void end_check(const std::string& name) { under_check_.erase(name); }
   /// Returns whether every index has been given its first host.
   bool is_complete() const;
   /// Returns the host for each index of the region, or none at all while a spare is awaited.
@@ -61,6 +64,7 @@ class HostPlaces {
   std::optional<Instant> first_rank_joined_;
   Agents spares_;
   std::set<std::string> unhealthy_;
+  std::set<std::string> under_check_;
 };
 
 }  // namespace teson::python

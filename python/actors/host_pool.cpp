@@ -5,14 +5,26 @@
 
 #include <fmt/format.h>
 
+#include "teson/cluster/hosts/deep_check_coordinator.h"
+
 namespace teson::python {
 
 HostPool::HostPool(actor::System& system, Options options)
     : options_(std::move(options)), places_(options_.count, options_.policy, options_.say) {
   if (options_.health == cluster::HealthMode::ignore) return;
+  cluster::HealthWatch::Events events = health_events();
+  if (!options_.deep_check.command.empty()) {
+    const auto failed = [sick = events.sick](const std::string& name, const std::string& evidence) {
+      sick(name, evidence, /*is_order=*/false);
+    };
+    deep_checks_ = std::make_shared<cluster::DeepCheckCoordinator>(
+        system, options_.deep_check, static_cast<int>(options_.count + options_.spares.value_or(0)),
+        cluster::DeepCheckCoordinator::Events{events.say, failed, events.recovered});
+    events = cluster::with_deep_check(std::move(events), deep_checks_);
+  }
   health_ = std::make_shared<cluster::HealthWatch>(
       system, options_.run_folder.string(), options_.gpus_per_node, options_.python,
-      options_.has_slurm_nodes, std::vector<std::string>(), health_events());
+      options_.has_slurm_nodes, std::vector<std::string>(), std::move(events));
 }
 
 cluster::HealthWatch::Events HostPool::health_events() {
@@ -73,8 +85,9 @@ void HostPool::give_up(Error error) {
 
 void HostPool::stop_watching() {
   std::unique_lock lock(mutex_);
+  const auto deep_checks = std::move(deep_checks_);
   const auto health = std::move(health_);
-  // The watch's destructor waits for its events, which take the lock.
+  // Their destructors wait for their events, which take the lock.
   lock.unlock();
 }
 
@@ -94,8 +107,33 @@ std::vector<std::size_t> HostPool::present_ranks() {
   return ranks;
 }
 
-Result<HostPlaces::Agents> HostPool::choose(const actor::Region& region) {
+void HostPool::suspect(const actor::Host& host) {
   const std::lock_guard lock(mutex_);
+  const auto last = rechecked_.find(host.name());
+  const bool is_repeat =
+      last != rechecked_.end() && now() < last->second + cluster::deep_recheck_interval;
+  if (deep_checks_ && !is_repeat) suspects_.insert_or_assign(host.name(), host);
+}
+
+void HostPool::check_suspects(const std::set<std::string>& occupied) {
+  for (const auto& [name, host] : std::map(suspects_)) {
+    if (occupied.contains(name)) continue;
+    suspects_.erase(name);
+    if (host.is_gone()) continue;
+    rechecked_[name] = now();
+    places_.begin_check(name);
+    options_.say(fmt::format("a failure began on host '{}', so it runs the deep check", name));
+    deep_checks_->check(host, [this, checked = name] {
+      const std::lock_guard lock(mutex_);
+      places_.end_check(checked);
+    });
+  }
+}
+
+Result<HostPlaces::Agents> HostPool::choose(const actor::Region& region,
+                                            const std::set<std::string>& occupied) {
+  const std::lock_guard lock(mutex_);
+  if (deep_checks_) check_suspects(occupied);
   return places_.choose(region);
 }
 

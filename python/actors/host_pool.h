@@ -25,6 +25,7 @@ class HostPool {
     std::optional<std::size_t> spares;  ///< unset if further agents may join at any time
     SparePolicy policy;
     cluster::HealthMode health = cluster::HealthMode::act;
+    cluster::DeepCheck deep_check;
     int gpus_per_node = 0;
     std::string python;  ///< checks the GPUs
     bool has_slurm_nodes = false;
@@ -45,8 +46,12 @@ class HostPool {
   Result<bool> is_complete();
   /// Returns the ranks whose agents are connected, and have not failed the admission check.
   std::vector<std::size_t> present_ranks();
-  /// Works like HostPlaces::choose.
-  Result<HostPlaces::Agents> choose(const actor::Region& region);
+  /// A proc has crashed on the host, which is therefore due for the deep check, if there is one.
+  void suspect(const actor::Host& host);
+  /// Works like HostPlaces::choose. It first begins the checks of the suspects that are not among
+  /// the `occupied` hosts, on which procs live.
+  Result<HostPlaces::Agents> choose(const actor::Region& region,
+                                    const std::set<std::string>& occupied);
 
  private:
   struct Ranked {
@@ -54,6 +59,7 @@ class HostPool {
     std::size_t rank = 0;
   };
   cluster::HealthWatch::Events health_events();
+  void check_suspects(const std::set<std::string>& occupied);
   void admit(const actor::Host& host);
   void reject(const actor::Host& host, const std::string& reason);
 
@@ -63,7 +69,10 @@ class HostPool {
   std::map<std::string, Ranked> ranked_;  ///< by name
   std::set<std::string> rejected_;        ///< hosts that have failed the admission check
   std::optional<Error> error_;
-  /// It is destroyed first, since its events use the other members.
+  std::map<std::string, actor::Host> suspects_;  ///< by name
+  std::map<std::string, Instant> rechecked_;     ///< when each host was last checked as a suspect
+  // These two are destroyed first, since their events use the other members.
+  std::shared_ptr<cluster::DeepCheckCoordinator> deep_checks_;
   std::shared_ptr<cluster::HealthWatch> health_;
 };
 

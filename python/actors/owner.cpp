@@ -190,6 +190,7 @@ HostPool::Options Owner::pool_options(const cluster::HostsWanted& wanted, SpareP
           .spares = static_cast<std::size_t>(wanted.spares),
           .policy = std::move(policy),
           .health = wanted.health,
+          .deep_check = wanted.deep_check,
           .gpus_per_node = wanted.gpus_per_node,
           .python = python,
           .run_folder = paths_.dir,
@@ -231,11 +232,27 @@ void Owner::on_host_lost(const std::string& why) {
   }
 }
 
+std::set<std::string> Owner::occupied_hosts() {
+  const std::lock_guard lock(mutex_);
+  std::set<std::string> names;
+  for (const auto& [proc, member] : members_)
+    if (member.agent && !member.has_crashed) names.insert(member.agent->host.name());
+  return names;
+}
+
+void Owner::on_crash(std::uint64_t proc, const std::string& pool) {
+  const std::lock_guard lock(mutex_);
+  const auto member = members_.find(proc);
+  if (member == members_.end() || !member->second.agent) return;
+  member->second.has_crashed = true;
+  if (pools_.contains(pool)) pools_.at(pool)->suspect(member->second.agent->host);
+}
+
 Result<HostPlaces::Agents> Owner::hosts_for(const Procs& wanted) {
   if (wanted.hosts) {
     TESON_TRY(const auto region, actor::Region::make(*wanted.hosts));
     TESON_TRY(const auto hosts, pool(wanted.pool));
-    return hosts->choose(region);
+    return hosts->choose(region, occupied_hosts());
   }
   const std::lock_guard lock(mutex_);
   if (!output_) return fail(ErrorKind::aborted, "the program is ending");
@@ -313,11 +330,13 @@ Result<Owner::Started> Owner::spawn(const Procs& wanted) {
                   .log = log,
                   .agent = agent ? std::optional(agent->files) : std::nullopt});
   }
-  mesh->on_failure([this, procs, name = wanted.name](const actor::ProcExit& exit) {
-    on_failure_(procs[exit.rank].first, 0, exit.describe(name));
-    const std::lock_guard ending(mutex_);
-    if (output_) output_->end(procs[exit.rank].first);
-  });
+  mesh->on_failure(
+      [this, procs, name = wanted.name, pool = wanted.pool](const actor::ProcExit& exit) {
+        on_crash(procs[exit.rank].first, pool);
+        on_failure_(procs[exit.rank].first, 0, exit.describe(name));
+        const std::lock_guard ending(mutex_);
+        if (output_) output_->end(procs[exit.rank].first);
+      });
   return procs;
 }
 

@@ -90,6 +90,7 @@ class Owner {
   struct Member {
     std::shared_ptr<actor::ProcMesh> mesh;
     std::shared_ptr<HostAgent> agent;  ///< none on this host
+    bool has_crashed = false;
   };
   struct Attached {
     job::RunLock lock;
@@ -104,6 +105,9 @@ class Owner {
   Result<net::Address> listen(const net::Address& wanted);
   void on_joined(const actor::Host& host);
   void on_host_lost(const std::string& why);
+  /// The names of the agents' hosts on which procs live.
+  std::set<std::string> occupied_hosts();
+  void on_crash(std::uint64_t proc, const std::string& pool);
   /// Works like HostPool::choose. Null stands for this host.
   Result<HostPlaces::Agents> hosts_for(const Procs& wanted);
   Result<actor::ProcMesh> start(const Procs& wanted, const HostPlaces::Agents& agents,

@@ -90,9 +90,10 @@ Result<pid_t> start_child(const std::vector<std::string>& words, const ChildFile
   }
   posix_spawnattr_setsigmask(&attributes, &blocked);
   posix_spawnattr_setpgroup(&attributes, 0);
+  const bool leads_group = files.outlives_signals || files.has_own_group;
   posix_spawnattr_setflags(
-      &attributes, static_cast<short>(POSIX_SPAWN_SETSIGMASK |
-                                      (files.outlives_signals ? POSIX_SPAWN_SETPGROUP : 0)));
+      &attributes,
+      static_cast<short>(POSIX_SPAWN_SETSIGMASK | (leads_group ? POSIX_SPAWN_SETPGROUP : 0)));
   pid_t pid = 0;
   const int code = posix_spawnp(&pid, argv.front(), &actions, &attributes, argv.data(), environ);
   posix_spawnattr_destroy(&attributes);
@@ -116,17 +117,13 @@ Result<void> run_child(const std::vector<std::string>& words) {
   return wait_child(pid, words.front());
 }
 
-namespace {
-
-struct Pipe {
-  Fd read, write;
-};
-
 Result<Pipe> open_pipe() {
   int ends[2];
   if (::pipe2(ends, O_CLOEXEC) != 0) return fail_errno("a pipe", errno);
   return Pipe{Fd(ends[0]), Fd(ends[1])};
 }
+
+namespace {
 
 // Until all who write have ended; without the last line's end. Nothing: they have not in time.
 std::optional<std::string> read_to_end(const Fd& fd, Instant deadline) {

@@ -9,6 +9,7 @@
 
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
+#include "teson/base/fd.h"
 
 namespace teson::cluster {
 
@@ -45,7 +46,15 @@ struct ChildFiles {
   int errors = 2;
   /// The signals of a run (job/run_signals.h) do nothing to it, whoever sends them.
   bool outlives_signals = false;
+  bool has_own_group = false;  ///< of processes; `outlives_signals` implies it
 };
+
+struct Pipe {
+  Fd read, write;
+};
+/// Children inherit neither end unless ChildFiles names it.
+Result<Pipe> open_pipe();
+
 /// Starts a program, which is looked for as a shell does. Somebody must wait for it.
 Result<pid_t> start_child(const std::vector<std::string>& words, const ChildFiles& files = {});
 /// `failed`, naming it, unless it ends with status 0.

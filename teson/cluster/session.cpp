@@ -133,6 +133,9 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   }
 
   record_start(*resolved, *journal);
+  if (const auto warning = hosts.count == 0 ? check_only_host(hosts.deep_check, stop) : "";
+      !warning.empty())
+    journal->warning(warning);
   TESON_TRY_VOID(hold_lease(*resolved, options, *journal, target.lease));
   job::RunEnd end;
   bool time_is_over = false;

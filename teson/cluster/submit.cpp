@@ -57,6 +57,7 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
     append(words, {"--inject", fault});
   if (options.hosts.encrypt) words.emplace_back("--encrypt");
   append(words, {"--health", std::string(enum_name(options.hosts.health))});
+  append(words, options.hosts.deep_check.words());
   if (options.time) append(words, {"--time", fmt::format("{}ms", *options.time / 1ms)});
   const auto& [on_event, prometheus] = options.monitor;
   if (!on_event.empty()) words.push_back("--on-event=" + on_event);

@@ -66,6 +66,7 @@ class JobTrait:
         spec: Spec | None = None,
         *,
         health: str | None = None,
+        deep_check: str | None = None,
         interface: str | None = None,
         start_timeout: float | None = None,
     ) -> None:
@@ -74,7 +75,14 @@ class JobTrait:
             raise TypeError(explain("interface for further schedulers", alternative))
         if health is not None and health not in _HEALTH_MODES:
             raise ValueError(f"health: expected one of {_HEALTH_MODES}, found {health!r}")
-        settings = {"health": health, "interface": interface, "start_timeout": start_timeout}
+        if deep_check and health == "ignore":
+            raise ValueError("health='ignore' turns deep_check off too; give health='observe'")
+        settings = {
+            "health": health,
+            "deep_check": deep_check,
+            "interface": interface,
+            "start_timeout": start_timeout,
+        }
         self._spec = spec
         self._settings = {name: value for name, value in settings.items() if value is not None}
         self._key = secrets.token_hex(8)

@@ -99,6 +99,7 @@ class SSHJob(JobTrait):
         spares: Sequence[str] = (),
         idle_timeout: int = IDLE_SECONDS,
         health: str | None = None,
+        deep_check: str | None = None,
         interface: str | None = None,
     ) -> None:
         if transport != "tcp":
@@ -106,7 +107,7 @@ class SSHJob(JobTrait):
         _warn_of_another_python(python_exe)
         options = {"ssh_args": _words("ssh_args", ssh_args), "hosts": {}, "spare_hosts": []}
         spec = Spec("SSHJob", idle_timeout=idle_timeout, options=options)
-        super().__init__(spec, health=health, interface=interface)
+        super().__init__(spec, health=health, deep_check=deep_check, interface=interface)
         spec.options["spare_hosts"] = self._new_hosts("spares", spares)
         spec.spares = len(spares)
 
@@ -162,6 +163,7 @@ class SlurmJob(JobTrait):
         spares: int = 0,
         idle_timeout: int = IDLE_SECONDS,
         health: str | None = None,
+        deep_check: str | None = None,
         interface: str | None = None,
     ) -> None:
         if out_of_cluster or attach_to:
@@ -194,7 +196,13 @@ class SlurmJob(JobTrait):
                 if not isinstance(each, (str, int, type(None))) or "\n" in str(each):
                     raise ValueError(f"{name}: expected a number or a line of text, found {each!r}")
         spec = Spec("SlurmJob", dict(meshes), spares, idle_timeout, options)
-        super().__init__(spec, health=health, interface=interface, start_timeout=job_start_timeout)
+        super().__init__(
+            spec,
+            health=health,
+            deep_check=deep_check,
+            interface=interface,
+            start_timeout=job_start_timeout,
+        )
 
     def add_mesh(self, name: str, num_nodes: int) -> None:
         """Adds a mesh, before the job is requested."""

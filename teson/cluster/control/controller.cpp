@@ -188,7 +188,9 @@ Result<void> Controller::start() {
          .sick = queue_.relay(&Cordon::on_unhealthy, &parts_.cordon),
          .recovered = queue_.relay(&Cordon::on_recovered, &parts_.cordon),
          .rejected = queue_.relay(&HostSupply::on_rejected, &parts_.supply),
-         .cancelled = queue_.relay(&Stops::on_allocation_cancelled, &parts_.stops)}));
+         .cancelled = queue_.relay(&Stops::on_allocation_cancelled, &parts_.stops),
+         .failed_deep_check = queue_.relay(&Cordon::on_failed_deep_check, &parts_.cordon),
+         .deep_check_ended = queue_.relay(&SuspectChecks::on_checked, &parts_.suspects)}));
   }
   actor::System& system = workers_.system();
   job::WorkerOrder& order = workers_.order();
@@ -310,7 +312,8 @@ void Controller::tick() {
   if (!parts_.stops.is_stopping()) injector_.inject_due();
   parts_.stops.limit_wait_for_quorum(lighthouse_.replicas_required());
   parts_.stops.look_at_limits();
-  if (evaluation_) (void)evaluation_->tick(/*training_goes_on=*/true);
+  if (evaluation_ && parts_.cordon.under_check().empty())  // It might start on that host.
+    (void)evaluation_->tick(/*training_goes_on=*/true);
   if (profile_ && profile_->is_due()) finish_profile();
   run_.journal.tick();
   if (options_.mirror != nullptr) tick_mirror();
@@ -343,6 +346,7 @@ void Controller::restart_due() {
   if (parts_.stops.is_failing() || parts_.stops.has_ended() || parts_.audits.waits_for_spare())
     return;
   if (!parts_.stops.is_stopping()) lighthouse_.require_replicas(parts_.audits.replicas_needed());
+  parts_.suspects.start_due(evaluation_ ? evaluation_->host() : "");
   const Instant now = teson::now();
   if (!lighthouse_.restart_at() && !parts_.restarter.any_is_due(now)) return;
   // Until the last worker is dead a doubtful checkpoint may still appear.

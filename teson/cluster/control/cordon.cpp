@@ -18,8 +18,22 @@ void Cordon::add(const std::string& host, Reason reason) {
   }
 }
 
+void Cordon::update_cordon(const std::string& host) {
+  run_.workers.cordon_host(host, drained().contains(host) || has(host, Reason::miscomputes) ||
+                                     under_check_.contains(host));
+}
+
+void Cordon::set_under_check(const std::string& host, bool is_under_check) {
+  if (is_under_check) {
+    under_check_.insert(host);
+  } else {
+    under_check_.erase(host);
+  }
+  update_cordon(host);
+}
+
 void Cordon::on_drain_changed(const std::string& host) {
-  run_.workers.cordon_host(host, drained().contains(host) || has(host, Reason::miscomputes));
+  update_cordon(host);
   run_.journal.drained(host, drained().contains(host));
 }
 
@@ -52,6 +66,11 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
       "{} hosts fail alike, so suspect the installation or the job rather than the hosts. Run "
       "`teson doctor` on one of them; `--health observe` uses them regardless",
       alike.size());
+}
+
+void Cordon::on_failed_deep_check(const std::string& host, const std::string& evidence) {
+  on_unhealthy(host, evidence);
+  remember(host, evidence);
 }
 
 void Cordon::on_recovered(const std::string& host) {

@@ -31,6 +31,9 @@ class Cordon {
   void add(const std::string& host, Reason reason);
   void on_drain_changed(const std::string& host);
   const std::set<std::string>& drained() const { return scaling_.drained(); }
+  /// A host that runs the deep check gets no workers at all.
+  void set_under_check(const std::string& host, bool is_under_check);
+  const std::set<std::string>& under_check() const { return under_check_; }
   bool has(const std::string& host, Reason reason) { return hosts_[reason].contains(host); }
   const std::set<std::string>& hosts(Reason reason) { return hosts_[reason]; }
   /// Drained hosts count as unhealthy, and so do `besides`.
@@ -40,6 +43,7 @@ class Cordon {
 
   /// Records the evidence and adds the host, unless health is ignored.
   void on_unhealthy(const std::string& host, const std::string& evidence, bool is_order = false);
+  void on_failed_deep_check(const std::string& host, const std::string& evidence);
   /// The unhealthy hosts that have lost a port of their fabric, and the evidence.
   const std::map<std::string, std::string>& dead_ports() const { return dead_ports_; }
   /// It passes the health check again, which does not clear a host that miscomputes.
@@ -58,10 +62,13 @@ class Cordon {
   BadHosts& remembered() { return bad_hosts_; }
 
  private:
+  void update_cordon(const std::string& host);
+
   const RunContext& run_;
   const Scaling& scaling_;
   std::map<Reason, std::set<std::string>> hosts_;
   std::set<std::string> only_recalled_;
+  std::set<std::string> under_check_;
   BadHosts bad_hosts_;
   BadHosts handed_in_;  ///< an acquittal does not undo a drain, so these stay for their day
   std::map<std::string, std::string> to_hand_in_;  ///< and why

@@ -30,6 +30,8 @@ class Evaluation {
   /// only if it remains the run's last.
   void add(std::int64_t step, std::filesystem::path checkpoint, bool is_due);
   bool is_busy() const { return call_.has_value(); }
+  /// The name of the host on which the process lives, or "".
+  std::string host() const { return procs_ ? host_->name() : ""; }
   /// Tells the journal what was found, and begins what is next. To be called often. False: there is
   /// nothing to wait for. `training_goes_on`: it takes but a small share of a processor.
   bool tick(bool training_goes_on);

@@ -54,6 +54,9 @@ class MeshWorkers final : public Workers {
   void avoid_host(const std::string& host) override { system_->avoid_host(host); }
   void readmit_host(const std::string& host) override { system_->readmit_host(host); }
   void cordon_host(const std::string& host, bool on) override { system_->cordon_host(host, on); }
+  bool start_deep_check(const std::string& host) override {
+    return hosts_ && hosts_->start_deep_check(host);
+  }
   void set_right() override {
     if (hosts_) hosts_->copies().set_right();
   }

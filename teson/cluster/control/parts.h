@@ -16,7 +16,8 @@ struct Parts {
   Audits audits{context, groups, cordon, stops};
   Resizer resizer{context, groups, scaling, cordon, stops, audits};
   HostSupply supply{context, groups, cordon, stops, resizer};
-  Restarter restarter{context, groups, cordon, stops, audits, resizer, supply};
+  SuspectChecks suspects{context, groups, cordon};
+  Restarter restarter{context, groups, cordon, stops, audits, resizer, supply, suspects};
   Migration migration{context, groups, cordon, stops, audits, supply};
   Stalls stalls{context, groups, stops};
 

@@ -33,6 +33,10 @@ struct FakeWorkers final : Workers {
   void cordon_host(const std::string& host, bool is_cordoned) override {
     is_cordoned ? (void)cordoned.insert(host) : (void)cordoned.erase(host);
   }
+  bool start_deep_check(const std::string& host) override {
+    calls.push_back("check " + host);
+    return true;
+  }
   void set_right() override {}
   Duration copy_time() const override { return {}; }
   bool exist() const override { return !placed.empty(); }
@@ -97,6 +101,7 @@ struct PartsOptions {
   bool has_scheduler = false;
   bool has_started = true;  ///< all replicas train, and step 1 is committed
   bool is_script = false;
+  DeepCheck deep_check{};
 };
 
 /// What a session gives the parts.
@@ -118,7 +123,8 @@ struct TestSession {
   TestClock clock;
   const job::RunPaths paths{folder.path()};
   const job::Config config = make_config();
-  const HostsWanted hosts{.count = options.replicas, .health = options.health};
+  const HostsWanted hosts{
+      .count = options.replicas, .health = options.health, .deep_check = options.deep_check};
   const job::FaultPlan no_faults;
   const std::unique_ptr<RunJournal> journal = RunJournal::open(paths, config, no_faults).value();
   FakeWorkers workers;

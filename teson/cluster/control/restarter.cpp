@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <csignal>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -23,6 +24,12 @@ std::string cause_of_end(const ReplicaLifecycle& life) {
   if (life.was_killed() && life.hang().empty())
     return fmt::format("it was expelled ({})", to_string(life.expelled().value()));
   return life.was_killed() ? fmt::format("it hangs ({})", quorum::timeout_advice) : life.cause();
+}
+
+// The supervisor of `teson torchrun` names the suspect of a failed script itself.
+bool may_be_hardware(const ReplicaLifecycle& life) {
+  return !life.was_planned() && !life.has_script_failed() && !life.is_hopeless() &&
+         life.exit()->signal != SIGTERM && life.expelled() != quorum::Cause::no_state;
 }
 
 }  // namespace
@@ -90,6 +97,7 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
   }
   run_.journal.set_restart_planned(ended.is_planned);
   supply_.on_restart(ended, *restart, cause);
+  if (may_be_hardware(group.life) && !audits_.rolls_back()) suspects_.add(exit.host);
   run_.journal.decided(group.replica, exit.host, restart->decision);
   const auto stranded = restart->problem.empty() ? Stranded::no : Stranded::cannot_start;
   groups_.tell(group, ReplicaLifecycle::Scheduled{now() + restart->pause, restart->decision.action,
@@ -141,7 +149,10 @@ void Restarter::on_not_respawned(Group& group, const Error& error) {
         fmt::format("starting replica {} again: {}", group.replica, error.message));
   }
   // No host has room for it until a lost one comes back, or another joins. The others train on.
-  if (next.stranded != Stranded::no_host) {
+  if (next.stranded != Stranded::no_host && !cordon_.under_check().empty()) {
+    run_.journal.warning("{} waits for the deep check, since there is no spare",
+                         name_of_replica(run_.config, group.replica));
+  } else if (next.stranded != Stranded::no_host) {
     run_.journal.warning("{} waits for another machine{}",
                          name_of_replica(run_.config, group.replica),
                          cordon_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`");

@@ -3,6 +3,7 @@
 #include <string_view>
 
 #include "teson/cluster/control/host_supply.h"
+#include "teson/cluster/control/suspect_checks.h"
 
 namespace teson::cluster {
 
@@ -15,14 +16,15 @@ inline constexpr std::string_view no_recovery_reason =
 class Restarter {
  public:
   Restarter(const RunContext& run, Groups& groups, Cordon& cordon, Stops& stops,
-            const Audits& audits, Resizer& resizer, HostSupply& supply)
+            const Audits& audits, Resizer& resizer, HostSupply& supply, SuspectChecks& suspects)
       : run_(run),
         groups_(groups),
         cordon_(cordon),
         stops_(stops),
         audits_(audits),
         resizer_(resizer),
-        supply_(supply) {}
+        supply_(supply),
+        suspects_(suspects) {}
 
   /// `is_injected`: a planned fault has hit the group.
   GroupEnd describe_end(const Group& group, bool is_injected);
@@ -42,6 +44,7 @@ class Restarter {
   const Audits& audits_;
   Resizer& resizer_;
   HostSupply& supply_;
+  SuspectChecks& suspects_;
 };
 
 }  // namespace teson::cluster

@@ -24,6 +24,7 @@ class Workers {
   virtual void avoid_host(const std::string& host) = 0;
   virtual void readmit_host(const std::string& host) = 0;
   virtual void cordon_host(const std::string& host, bool is_cordoned) = 0;
+  virtual bool start_deep_check(const std::string& host) = 0;
   virtual void set_right() = 0;
   virtual Duration copy_time() const = 0;
 

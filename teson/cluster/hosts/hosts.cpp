@@ -18,6 +18,7 @@
 #include "teson/base/contains.h"
 #include "teson/base/counted.h"
 #include "teson/base/file.h"
+#include "teson/cluster/hosts/deep_check_coordinator.h"
 #include "teson/cluster/hosts/fabric_check.h"
 #include "teson/cluster/installed_torch.h"
 #include "teson/cluster/launchers/kubernetes_objects.h"
@@ -207,6 +208,10 @@ Result<void> check_hosts(const HostsWanted& wanted) {
     return fail(ErrorKind::invalid,
                 "--hosts: expected names of machines, separated by commas; found '{}'", name);
   }
+  if (wanted.health == HealthMode::ignore && !wanted.deep_check.command.empty())
+    return fail(ErrorKind::invalid,
+                "--health ignore turns --deep-check off too; to only log what the check finds, "
+                "give --health observe");
   TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
   const bool has_srun = wanted.from_here || (wanted.names.empty() && wanted.listen.empty());
   const bool has_ssh = !wanted.names.empty() && wanted.container.srun_options().empty();
@@ -229,6 +234,52 @@ Result<void> check_hosts(const HostsWanted& wanted) {
               "--listen: other machines cannot reach '{}'; expected tcp:HOST:PORT", wanted.listen);
 }
 
+// A host passes the built-in checks and then the deep check, and gets what workers read.
+std::function<void(const actor::Host&)> Hosts::open_checks(const job::RunFolder& folder,
+                                                           const job::Config& config,
+                                                           const net::Address& address,
+                                                           const Events& events) {
+  const auto admit = [roster = roster_, copies = std::weak_ptr(copies_)](const actor::Host& host) {
+    roster->settle(host.name(), HostRoster::State::admitted);
+    if (const auto living = copies.lock()) living->add(host);
+  };
+  if (wanted_.health == HealthMode::ignore) {
+    return [roster = roster_, admit](const actor::Host& host) {
+      roster->add(host);
+      admit(host);
+    };
+  }
+  HealthWatch::Events watched{admit, events.sick, {}, events.say, events.recovered};
+  if (!wanted_.deep_check.command.empty()) {
+    deep_check_ended_ = events.deep_check_ended;
+    deep_checks_ = std::make_shared<DeepCheckCoordinator>(
+        system_, wanted_.deep_check,
+        std::max(expected_hosts(wanted_), wanted_.count + wanted_.spares),
+        DeepCheckCoordinator::Events{events.say, events.failed_deep_check, events.recovered});
+    // The hosts that rejoin after a takeover have been checked, and may still run their old ranks.
+    const Instant checks_from = wanted_.is_takeover ? now() + rejoin_max : Instant();
+    watched = with_deep_check(std::move(watched), deep_checks_, checks_from);
+  }
+  watched.rejected = [roster = roster_, examined = watched.examined, events,
+                      acts = wanted_.health == HealthMode::act](const actor::Host& host,
+                                                                const std::string& reason) {
+    events.rejected(host.name(), reason);
+    acts ? roster->settle(host.name(), HostRoster::State::rejected) : examined(host);
+  };
+  const int gpus =
+      config.train.device == job::DeviceKind::cuda ? std::max(wanted_.gpus_per_node, 1) : 0;
+  watch_ = std::make_shared<HealthWatch>(
+      system_, folder.paths().dir.string(), gpus, admission_python(wanted_, config),
+      wanted_.from_here || slurm_nodes() > 0,
+      gpus > 0 && wanted_.count > 1 ? nccl_settings(address, wanted_.interface)
+                                    : std::vector<std::string>(),
+      std::move(watched));
+  return [roster = roster_, watch = std::weak_ptr(watch_)](const actor::Host& host) {
+    roster->add(host);
+    if (const auto living = watch.lock()) living->add(host);
+  };
+}
+
 Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWanted& wanted,
                                            const job::RunFolder& folder, const job::Config& config,
                                            const std::set<std::string>& excluded, Events events) {
@@ -237,35 +288,10 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts, wanted.keeps,
                                                   wanted.count, events.say);
-  const auto roster = hosts->roster_ = std::make_shared<HostRoster>(
+  hosts->roster_ = std::make_shared<HostRoster>(
       expected_hosts(wanted),
       wanted.is_takeover ? rejoin_max : Timeouts(config).quorum.long_wait());
-  // Each machine is used once it was looked at, and has what workers read.
-  const auto examined = [roster, copies = std::weak_ptr(hosts->copies_)](const actor::Host& host) {
-    roster->settle(host.name(), HostRoster::State::admitted);
-    if (const auto living = copies.lock()) living->add(host);
-  };
-  const auto rejected = [roster, examined, events, acts = wanted.health == HealthMode::act](
-                            const actor::Host& host, const std::string& reason) {
-    events.rejected(host.name(), reason);
-    acts ? roster->settle(host.name(), HostRoster::State::rejected) : examined(host);
-  };
-  if (wanted.health != HealthMode::ignore) {
-    const int gpus =
-        config.train.device == job::DeviceKind::cuda ? std::max(wanted.gpus_per_node, 1) : 0;
-    hosts->watch_ = std::make_shared<HealthWatch>(
-        system, folder.paths().dir.string(), gpus, admission_python(wanted, config),
-        wanted.from_here || slurm_nodes() > 0,
-        gpus > 0 && wanted.count > 1 ? nccl_settings(address, wanted.interface)
-                                     : std::vector<std::string>(),
-        HealthWatch::Events{examined, events.sick, rejected, events.say, events.recovered});
-  }
-  const auto joined = [roster, examined, is_watched = hosts->watch_ != nullptr,
-                       watch = std::weak_ptr(hosts->watch_)](const actor::Host& host) {
-    roster->add(host);
-    if (!is_watched) return examined(host);
-    if (const auto living = watch.lock()) living->add(host);
-  };
+  const auto joined = hosts->open_checks(folder, config, address, events);
   TESON_TRY(hosts->address_,
             system.listen({.address = address,
                            .secret = folder.secret(),
@@ -316,6 +342,13 @@ std::optional<actor::Host> Hosts::evaluation_host(bool needs_gpu) const {
   if (wanted_.container) return roster_->newest();
   // This may be a login node without GPUs.
   return needs_gpu && !has_gpu_driver() ? roster_->newest() : std::nullopt;
+}
+
+bool Hosts::start_deep_check(const std::string& host) {
+  const auto found = roster_->find(host);
+  if (!deep_checks_ || !found || found->is_gone()) return false;
+  deep_checks_->check(*found, std::bind_front(deep_check_ended_, host));
+  return true;
 }
 
 Result<actor::HostMesh> Hosts::joined(int count) {

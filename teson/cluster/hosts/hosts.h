@@ -10,6 +10,7 @@
 
 #include "teson/actor/system.h"
 #include "teson/base/error.h"
+#include "teson/cluster/hosts/deep_check.h"
 #include "teson/cluster/hosts/folder_copies.h"
 #include "teson/cluster/hosts/health_watch.h"
 #include "teson/cluster/hosts/host_roster.h"
@@ -20,6 +21,8 @@
 #include "teson/net/address.h"
 
 namespace teson::cluster {
+
+class DeepCheckCoordinator;
 
 /// What is done about machines that seem to be sick.
 enum class HealthMode : std::uint8_t {
@@ -55,6 +58,7 @@ struct HostsWanted {
   bool has_local_agent = false;        ///< this machine is one of those that join at `listen`
   std::vector<std::string> variables;  ///< for the workers, as after --env
   bool is_takeover = false;            ///< their agents have served a controller that was lost
+  DeepCheck deep_check;
 
   /// Whether the agents are started in the SLURM job that this process belongs to.
   bool uses_allocation() const;
@@ -89,6 +93,10 @@ class Hosts {
     /// The host has failed the admission check, and is not used.
     std::function<void(const std::string& host, const std::string& reason)> rejected;
     std::function<void()> cancelled;  ///< somebody has ended the job that the machines were of
+    /// The host has failed the deep check, which other hosts pass.
+    std::function<void(const std::string& host, const std::string& evidence)> failed_deep_check;
+    /// A check that start_deep_check has begun is over.
+    std::function<void(const std::string& host)> deep_check_ended;
   };
 
   /// The system, the folder and the configuration outlive it.
@@ -108,11 +116,19 @@ class Hosts {
   HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
   /// The host whose agent is to start the evaluation; unset for the controller itself.
   std::optional<actor::Host> evaluation_host(bool needs_gpu) const;
+  /// Checks an admitted host again. Returns false if the host is gone.
+  bool start_deep_check(const std::string& host);
   FolderCopies& copies() { return *copies_; }
 
  private:
   Hosts(actor::System& system, HostsWanted wanted, std::filesystem::path address_file)
       : system_(system), wanted_(std::move(wanted)), address_file_(std::move(address_file)) {}
+
+  /// Opens the health checks, and returns what to do with a host that has joined.
+  std::function<void(const actor::Host&)> open_checks(const job::RunFolder& folder,
+                                                      const job::Config& config,
+                                                      const net::Address& address,
+                                                      const Events& events);
 
   actor::System& system_;
   const HostsWanted wanted_;
@@ -120,6 +136,8 @@ class Hosts {
   net::Address address_;
   std::shared_ptr<HostRoster> roster_;
   std::shared_ptr<FolderCopies> copies_;
+  std::shared_ptr<DeepCheckCoordinator> deep_checks_;  ///< none without a deep check
+  std::function<void(const std::string& host)> deep_check_ended_;
   std::shared_ptr<HealthWatch> watch_;  ///< none: HealthMode::ignore
   std::unique_ptr<Agents> agents_;
 };

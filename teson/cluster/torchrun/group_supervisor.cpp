@@ -617,7 +617,7 @@ void GroupSupervisor::on_failure() {
           !attempt_.is_in_stage && history_.has_only_export_of(progress().step())};
   const auto [why_final, avoids_host] = restart_policy_.decide(failed);
   if (avoids_host) parts_.cordon.add(failed.host, Cordon::Reason::suspect);
-  if (why_final.empty()) return;
+  if (why_final.empty()) return parts_.suspects.add(failed.host);
   // OpenCLIP, for one, refuses its existing folder unless it is told to resume.
   const bool may_need_resume = !history_.saves.empty() && progress().count() == 0 && choice.empty();
   give_up(

@@ -48,7 +48,10 @@ def long_functions(path, lines):
             opening += 1
         if head and opening < len(lines) and lines[opening].rstrip().endswith("{"):
             closing = re.compile("^" + head.group(1) + r"\}[;)]*$")
-            end = next((n for n in range(opening + 1, len(lines)) if closing.match(lines[n])), None)
+            # A lambda in a chain of calls closes further right, and then ends with what encloses it.
+            ends = (n for n in range(opening + 1, len(lines))
+                    if closing.match(lines[n]) or (lines[n].strip().startswith("}") and not lines[n].startswith(head.group(1))))
+            end = next(ends, None)
             limit = TEST_LINES_MAX if path.stem.endswith("_test") else FUNCTION_LINES_MAX
             if end is not None and end - start + 1 > limit:
                 yield f"{start + 1}: a function of {end - start + 1} lines, at most {limit}"

@@ -46,6 +46,14 @@ void HostPlaces::replace_absent() {
   }
 }
 
+bool HostPlaces::awaits_spares() const {
+  if (!first_rank_joined_ || now() >= *first_rank_joined_ + absence_max) return false;
+  const auto unhealthy = std::ranges::count_if(places_, [&](const Place& place) {
+    return place.agent && unhealthy_.contains(place.agent->host.name());
+  });
+  return unhealthy > std::ssize(spares_);
+}
+
 void HostPlaces::replace_if_needed(std::size_t index) {
   const actor::Host old = places_[index].agent->host;
   const bool is_under_check = under_check_.contains(old.name());

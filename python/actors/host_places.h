@@ -41,6 +41,8 @@ class HostPlaces {
   /// Gives spares the indices of ranks that have not joined some seconds after the first one. Their
   /// hosts were probably lost while no program was attached.
   void replace_absent();
+  /// Returns whether unhealthy hosts outnumber the spares, in the seconds in which more may join.
+  bool awaits_spares() const;
   void set_unhealthy(const std::string& name) { unhealthy_.insert(name); }
   void set_healthy(const std::string& name) { unhealthy_.erase(name); }
   /// A host that runs the deep check gets no procs. If a spare takes its index, it becomes a spare.

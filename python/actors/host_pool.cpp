@@ -94,7 +94,7 @@ void HostPool::stop_watching() {
 Result<bool> HostPool::is_complete() {
   const std::lock_guard lock(mutex_);
   places_.replace_absent();
-  if (places_.is_complete()) return true;
+  if (places_.is_complete()) return options_.spares == 0 || !places_.awaits_spares();
   if (error_) return Failure(*error_);
   return false;
 }

@@ -42,7 +42,8 @@ class HostPool {
   void give_up(Error error);
   /// Ends the health checks, so that hosts that are about to end cause no warnings.
   void stop_watching();
-  /// Returns whether every index has been given its first host.
+  /// Returns whether every index has been given its first host, and no spare is about to join
+  /// that could replace an unhealthy one.
   Result<bool> is_complete();
   /// Returns the ranks whose agents are connected, and have not failed the admission check.
   std::vector<std::size_t> present_ranks();

@@ -113,6 +113,14 @@ def test_a_job_that_is_refused_or_never_starts_is_explained(case):
         assert run.wait().status == 1 and "ended before its hosts joined" in run.text()
 
 
+def test_nodes_without_the_folder_end_the_wait(case):
+    with Slurm(2, case.folder, apart=case.folder / "apart") as slurm:
+        with Programs(case, slurm.prefix, slurm.environment()) as programs:
+            text = programs.run('os.chdir("apart"); SlurmJob({"a": 2}).state()', status=1)
+            assert "ended before its hosts joined" in text and "at the same paths" in text
+            wait_for_an_empty_queue(slurm, programs)
+
+
 def test_batch_jobs_run_their_own_programs_and_end_with_their_status(case):
     with login_node(case, 2) as (slurm, programs):
         client = programs.write("""
@@ -133,6 +141,7 @@ def test_batch_jobs_run_their_own_programs_and_end_with_their_status(case):
         for number, status in (1, 0), (2, 7):
             (output,) = case.folder.glob(f"slurm_{number}_monarch_job_*.out")
             assert line(output.read_text(), "hosts") == f"{number} {number}"
+            assert not output.with_suffix(".err").read_text()
             assert f"ExitCode={status}:0" in slurm.run("scontrol", "show", "job", str(number))
 
 
@@ -174,15 +183,8 @@ def test_ssh_hosts_outlive_programs_and_talk_to_a_local_job(case):
             cluster.say_as_kernel(
                 "n1", "NVRM: Xid (PCI:0000:3b:00): 79, GPU has fallen off the bus."
             )
-            waits = body.replace(
-                "far = probes(job.state().far)",
-                "job.state(); pause(); far = probes(job.state().far)",
-            )
-            second = programs.start(waits, TURN="b")
-            for sign in "host 'n1' is unhealthy", "host 'n3' has joined as a spare":
-                second.wait_text(sign)
-            (case.folder / "go").touch()
-            assert second.wait().status == 0 and line(second.text(), "hosts") == "n2b n3b"
+            second = programs.run(body, TURN="b")
+            assert "host 'n1' is unhealthy" in second and line(second, "hosts") == "n2b n3b"
             programs.teson_job("kill")
             assert not processes(case)
 

@@ -213,6 +213,9 @@ def test_too_few_hosts_end_the_wait(programs):
     os.kill(programs.agent_pids()[name, 1], signal.SIGSTOP)
     impatient = "import teson.job.allocation as a; a.JOIN_SECONDS_MAX = 20; job_load().state()"
     assert "host 1 has not joined within 20 s" in programs.run(impatient, status=1)
+    (programs.allocations()[0] / "host-1.version").unlink()
+    never_started = programs.run(impatient.replace("JOIN", "START"), status=1)
+    assert "host 1 has not joined" in never_started and "lacks Tesón" in never_started
     os.kill(programs.agent_pids()[name, 1], signal.SIGKILL)
     assert "needs 2 hosts, and has only 1 left" in programs.run("job_load().state()", status=1)
 

@@ -29,6 +29,8 @@ _LAUNCHERS: dict[str, Callable[[Folder], Launcher]] = {
 }
 # How long an agent that has started may take to join. NFS hides a new file for up to a minute.
 JOIN_SECONDS_MAX = 120.0
+# How long after the first agent the others may start.
+START_SECONDS_MAX = 600.0
 # squeue's manual asks programs to call it as seldom as they can.
 _CHECK_SECONDS_MIN, _CHECK_SECONDS_MAX = 1.0, 30.0
 
@@ -171,7 +173,7 @@ class _Wait:
         self._start_timeout = start_timeout
         self._version = output_of("--version").strip()
         self._began = self._checked = time.monotonic()
-        self._short_since: float | None = None  # since when agents that have started are missing
+        self._short_since: float | None = None  # since when too few agents are present
         self._is_over = False
 
     def is_over(self) -> bool:
@@ -215,7 +217,8 @@ class _Wait:
             raise RuntimeError(
                 "it has ended before its hosts joined. It was cancelled, or the hosts lack Tesón "
                 f"or the folder '{self._folder.path}' at the same paths"
-                + self._folder.last_output(0)
+                + self._folder.last_output("host-0.log")
+                + self._folder.last_output("srun.log")
             )
         if count < self._spec.host_count:
             raise RuntimeError(f"it needs {self._spec.host_count} hosts, and has only {count} left")
@@ -223,14 +226,22 @@ class _Wait:
     def _check_missing(self, now: float) -> None:
         started = self._folder.agent_versions()
         present = native.control("present_ranks", pool=str(self._folder.path))
-        if not len(present) < self._spec.host_count <= len(started):
+        # A batch job's program runs only once SLURM has started that job.
+        is_queued = not started and os.environ.get(BATCH_VARIABLE) != str(self._folder.path)
+        if is_queued or len(present) >= self._spec.host_count:
             self._short_since = None
-        elif self._short_since is None:
-            self._short_since = now
-        elif now > self._short_since + JOIN_SECONDS_MAX:
-            rank = min(started.keys() - set(present))
+            return
+        self._short_since = self._short_since or now
+        rank = min(set(range(self._spec.host_count)) - set(present))
+        if rank in started:
+            seconds = JOIN_SECONDS_MAX
+            cause = "It is lost, or cannot reach this machine; `interface=` chooses another network"
+        else:
+            seconds = START_SECONDS_MAX
+            cause = f"It is lost, or lacks Tesón or '{self._folder.path}' at the same paths"
+        if now > self._short_since + seconds:
             raise RuntimeError(
-                f"host {rank} has not joined within {JOIN_SECONDS_MAX:g} s, and no spare is left. "
-                "It is lost, or cannot reach this machine; `interface=` chooses another network"
-                + self._folder.last_output(rank)
+                f"host {rank} has not joined within {seconds:g} s, and no spare is left. {cause}"
+                + self._folder.last_output(f"host-{rank}.log")
+                + self._folder.last_output("srun.log")
             )

@@ -29,6 +29,7 @@ class Folder:
     batch              exists if the allocation runs its own program
     host-N.version     what `teson --version` says on host N, once its agent has started
     host-N.log, .pid   that agent's output, and outside SLURM its process number
+    srun.log           what SLURM says about the agents
     lock, attachment   of the attached program (teson/cluster/hosts/allocation.h)
     released           exists once the allocation is known to have ended
     """
@@ -99,9 +100,9 @@ class Folder:
         }
         return {rank: version for rank, version in found.items() if version}
 
-    def last_output(self, rank: int) -> str:
-        """Returns the end of an agent's log, for the end of an error message."""
-        log = self.path / f"host-{rank}.log"
+    def last_output(self, name: str) -> str:
+        """Returns the end of a log, for the end of an error message."""
+        log = self.path / name
         with contextlib.suppress(OSError):
             if lines := log.read_text(errors="replace").splitlines()[-_LOG_LINES:]:
                 return "\n  ".join([f"\nThe last lines of '{log}':", *lines])

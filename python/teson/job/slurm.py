@@ -123,6 +123,8 @@ class Slurm(Launcher):
         if gpus := self.spec.options["gpus_per_node"]:
             srun.append(f"--gpus-per-node={gpus}")
         step = f"(unset {' '.join(_OF_TASKS)}; exec {shlex.join([*srun, '/bin/sh', '-c', task])})"
+        # srun reports the agents' end as errors, which would alarm the reader of the job's output.
+        step += f" 2>{shlex.quote(str(self.folder.path))}/srun.log"
         if not client_script:
             return [step]
         client = shlex.split(client_script)

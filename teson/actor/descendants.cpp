@@ -2,8 +2,10 @@
 
 #include <array>
 #include <charconv>
+#include <climits>
 #include <csignal>
 #include <cstring>
+#include <string_view>
 
 #include <dirent.h>
 #include <fcntl.h>
@@ -37,6 +39,15 @@ bool set_mark(pid_t pid, rlim_t mark) {
   return ::prlimit(pid, RLIMIT_LOCKS, &limit, nullptr) == 0;
 }
 
+// This daemon of torch's serves every process that maps a shared tensor, and those processes abort
+// without it. It removes a dead proc's files from /dev/shm, and exits after its last client.
+bool is_torch_shm_manager(const Fd& processes, const char* pid) {
+  const Fd process(::openat(processes.get(), pid, O_RDONLY | O_DIRECTORY | O_CLOEXEC));
+  std::array<char, PATH_MAX> program{};
+  return ::readlinkat(process.get(), "exe", program.data(), program.size() - 1) > 0 &&
+         std::string_view(program.data()).ends_with("/torch_shm_manager");
+}
+
 // Returns whether it has killed a process. A victim loses its mark, since it may take long to die.
 // This reads /proc without opendir, which allocates.
 bool kill_marked(pid_t proc, rlim_t mark) {
@@ -52,7 +63,7 @@ bool kill_marked(pid_t proc, rlim_t mark) {
       pid_t pid = 0;
       std::from_chars(entry->d_name, entry->d_name + std::strlen(entry->d_name), pid);
       if (pid == 0 || pid == proc || !has_mark(pid, mark)) continue;
-      if (::kill(pid, SIGKILL) != 0) continue;
+      if (is_torch_shm_manager(folder, entry->d_name) || ::kill(pid, SIGKILL) != 0) continue;
       has_killed |= set_mark(pid, RLIM_INFINITY) || !has_mark(pid, mark);
     }
   }

@@ -59,6 +59,28 @@ def test_a_server_ends_with_its_own_proc_and_with_a_killed_program(case, end):
             os.kill(pid, signal.SIGKILL)
 
 
+def test_a_shared_tensor_outlives_the_proc_that_made_it(case):
+    """torchstore shares tensors this way. The proc starts a daemon of torch's for them."""
+    pytest.importorskip("torch")
+    body = """
+        import torch
+
+        def share():
+            sys.weights = torch.ones(2)
+            return sys.weights.untyped_storage()._share_filename_cpu_()
+
+        procs = this_host().spawn_procs()
+        manager, name, size = procs.spawn("probe", Brief).run.call_one(share).get()
+        storage = torch.UntypedStorage._new_shared_filename_cpu(manager, name, size)
+        procs.stop().get()
+        time.sleep(0.5)
+        print(name.decode(), torch.empty(0).set_(storage).tolist())
+        del storage
+    """
+    name, values = finish(case, start(case, script(case, body)), seconds=300).split(" ", 1)
+    assert values == "[1.0, 1.0]\n" and not os.path.exists(f"/dev/shm{name}")
+
+
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_child_of_bootstrap_lives_as_long_as_its_proc(case, kind):
     body = f"""

@@ -119,6 +119,27 @@ def test_names_of_special_tokens_stay_text_although_the_vocabulary_has_them(case
 
 
 @pytest.mark.slow
+def test_masks_need_no_offsets(monkeypatch):
+    """tokenizers 1.0 has none. Those of the installed release give the expected masks."""
+    from teson.prepare import tokenizer as ours
+
+    def marked(question, answer, cut):
+        middle = draw.choice([b": ", b":", b"", b"\xfc<s>\xfc"])
+        learned = answer[:cut].encode() + draw.choice([b"", b"\xfc<|im_end|>\xfc"])
+        return question.encode() + middle + b"\xfb" + learned + b"\xfb" + answer[cut:].encode()
+
+    for kind in ("Unigram", "WordPiece", "WordLevel", "BPE"):
+        library = ours.LibraryTokenizer(train_tokenizer(kind).backend_tokenizer.to_str())
+        pairs = zip(TEXTS, TEXTS[1:])
+        turns = [marked(question, answer, answer.index(" ", 9)) for question, answer in pairs]
+        chats = [b"\xfd" + b" ".join(turns[first : first + 3]) for first in range(len(turns))]
+        expected = [library.encode(chat, marked=True) for chat in chats]
+        with monkeypatch.context() as patch:
+            patch.setattr(ours, "_HAS_OFFSETS", False)
+            assert [library.encode(chat, marked=True) for chat in chats] == expected, kind
+
+
+@pytest.mark.slow
 def test_a_model_trains_resumes_generates_and_exports(case):
     tokenizer = train_tokenizer("WordPiece")
     save_llama(case.folder / "base", tokenizer, len(tokenizer))

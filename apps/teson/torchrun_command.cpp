@@ -39,7 +39,7 @@ constexpr char script_mark = ':';
 
 constexpr auto not_built = "leave it out";
 constexpr auto script_decides = "the script owns its steps and checkpoints";
-constexpr std::array<std::pair<std::string_view, const char*>, 13> refused_options{{
+constexpr std::array<std::pair<std::string_view, const char*>, 14> refused_options{{
     {"min-nodes", "give --nnodes MIN:MAX"},
     {"nodes", "give --nnodes"},
     {"steps", script_decides},
@@ -49,6 +49,7 @@ constexpr std::array<std::pair<std::string_view, const char*>, 13> refused_optio
     {"from-here", "the nodes must share the script's checkpoints; submit from a host that does"},
     {"numa-binding", "wrap the script in numactl, with --no-python"},
     {"virtual-local-rank", not_built},
+    {"print-completion", not_built},
     {"logs-specs", not_built},
     {"event-log-handler", not_built},
     {"duplicate-stdout-filters", not_built},

@@ -4,6 +4,7 @@ import os
 import pathlib
 import re
 import signal
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -126,3 +127,9 @@ def test_a_trainer_resumes_from_a_snapshot_with_torchruns_weights(case):
     run = start(case, *TWO, "--snapshots=0", *script, "out", KILL_AFTER=6)
     expect(run, 0, f"{MATCHES}; from a snapshot")
     assert weights(run.text()) == weights(torchrun(case, "--standalone", *TWO, *script, "plain"))
+
+
+def test_the_options_of_torch_2_16_are_taken(case):
+    options = ["--tee=1", "--log-line-prefix-template=${hostname}/${rank}: "]
+    run = start(case, *TWO, *options, "--exit-barrier-timeout=5", "--no-python", "echo", "hello")
+    expect(run, 0, f"{socket.gethostname()}/1: hello")

@@ -52,6 +52,8 @@ std::span<const Option> options() {
       {"log-dir", "", any, "", "Folder for --redirects and --tee; default: the run's logs/"},
       {"redirects", "0", streams, which, "Send stdout (1), stderr (2) or both (3) to files"},
       {"tee", "0", streams, which, "The same, and also to the console"},
+      {"log-line-prefix-template", "", any, "",
+       "The prefix of --tee, with ${role_name}, ${local_rank}, ${rank} and ${hostname}"},
       {"local-ranks-filter", "", "[0-9]+(,[0-9]+)*", "a list such as 0,1",
        "Show only the output of these local ranks"},
       {"shutdown-timeout", "30", number, "seconds",
@@ -72,6 +74,7 @@ std::span<const Option> options() {
       {"local-addr", "", any, "", ""},
       {"monitor-interval", "", any, "", ""},
       {"start-method", "", any, "", ""},
+      {"exit-barrier-timeout", "", any, "", ""},
   };
   // clang-format on
   return table;

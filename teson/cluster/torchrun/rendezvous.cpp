@@ -93,7 +93,7 @@ void export_to_node(const job::Config& config) {
   nlohmann::ordered_json own{{"command", config.script.command}};
   for (const char* const name :
        {"node-rank", "rdzv-id", "nproc-per-node", "module", "no-python", "run-path", "role",
-        "log-dir", "redirects", "tee", "local-ranks-filter"})
+        "log-dir", "redirects", "tee", "log-line-prefix-template", "local-ranks-filter"})
     own["options"][name] = option(config, name);
   ::setenv("TESON_LAUNCHER", dump_json(own).c_str(), 1);
 }

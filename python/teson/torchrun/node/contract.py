@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 import uuid
@@ -144,9 +145,13 @@ class Contract:
         else:
             prefix = ""
         if selects("tee"):
-            template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
+            template = self._options["log-line-prefix-template"]
+            template = template or os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
             prefix = Template(template or "[${role_name}${local_rank}]:").safe_substitute(
-                role_name=self._options["role"], rank=self.rank, local_rank=self._local_rank
+                role_name=self._options["role"],
+                rank=self.rank,
+                local_rank=self._local_rank,
+                hostname=socket.gethostname(),
             )
         shown = self._options["local-ranks-filter"]
         return file, prefix if not shown or str(self._local_rank) in shown.split(",") else None

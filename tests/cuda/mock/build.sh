@@ -44,3 +44,5 @@ link=(-shared -L"$torch/lib" "-Wl,-rpath,$torch/lib:$out")
 c++ runtime.o rest.o "${link[@]}" -lc10 -Wl,-soname,libcuda.so.1 -o libcuda.so.1
 c++ operators.o nccl.o libcuda.so.1 "${link[@]}" -lc10 -ltorch_cpu -o libmock_operators.so
 ln -sf libcuda.so.1 libnvidia-ml.so.1
+c++ -std=gnu++20 -O1 -fPIC -shared -isystem "$packages/nvidia/cu13/include" \
+  "$here/blocking_nccl.cpp" libcuda.so.1 "-Wl,-rpath,$out" -o libblocking_nccl.so

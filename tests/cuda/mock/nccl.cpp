@@ -22,7 +22,7 @@ using namespace teson::test_device;
 namespace {
 const bool is_watching = (watch_scopes(), true);
 void* numbered(std::uintptr_t stream) {
-  return reinterpret_cast<void*>(stream % 256);
+  return reinterpret_cast<void*>(stream / 2 % 256);
 }
 }  // namespace
 

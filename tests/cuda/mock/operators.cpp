@@ -77,7 +77,7 @@ void note_access(const IValue& value, bool writes, const std::string& name) {
         c10::impl::VirtualGuardImpl(c10::kCUDA).getStream(t.device()).native_handle();
     const std::size_t bytes =
         at::detail::computeStorageNbytes(t.sizes(), t.strides(), t.itemsize());
-    queue_access(reinterpret_cast<std::uintptr_t>(stream) % 256,
+    queue_access(reinterpret_cast<std::uintptr_t>(stream) / 2 % 256,
                  {t.const_data_ptr(), bytes, writes, name.c_str()});
   }
 }

@@ -100,9 +100,10 @@ cudaError_t status() {
   return visible().empty() ? cudaErrorNoDevice : cudaSuccess;
 }
 
-// Both of torch's pools have 32 streams, and the race detector has one pool.
+// Both of torch's pools have 32 streams, and the race detector has one pool. Handles are even,
+// as real addresses are: torch takes an odd one for an id of its own.
 int number_of(cudaStream_t stream) {
-  return reinterpret_cast<std::uintptr_t>(stream) % 256;
+  return reinterpret_cast<std::uintptr_t>(stream) / 2 % 256;
 }
 VectorClock clock_of(cudaStream_t stream) {
   return Locked<RaceDetector>()->record(number_of(stream));
@@ -340,7 +341,7 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int pri
   static std::atomic<std::uintptr_t> made[8];
   const std::uintptr_t index = made[-priority]++;
   const std::uintptr_t number = priority == 0 ? 1 + index % 32 : 32 - index % 32;
-  return *stream = reinterpret_cast<cudaStream_t>((1 - priority) * 256 + number), status();
+  return *stream = reinterpret_cast<cudaStream_t>(2 * ((1 - priority) * 256 + number)), status();
 }
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* capture) {
   return *capture = cudaStreamCaptureStatusNone, status();

@@ -9,7 +9,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[1] / "python"))
 
-from teson.common.dependency import Dependency  # noqa: E402
+from teson.common.dependency import Dependency, optional_groups  # noqa: E402
 
 INTRODUCTION = """# Patched libraries
 
@@ -20,7 +20,8 @@ SECTIONS = {
     "teson.torchrun.patches": """## `teson torchrun`
 
 If a library lacks one of these names, the job goes on with the warning "not checked in full".
-`--resume-check=off` leaves the ranks unpatched.
+`--resume-check=off` leaves the ranks unpatched. A backend of `torch.distributed` other than gloo
+and NCCL gets a warning too, as does a flight recorder that Tesón cannot read.
 """,
     "teson.launch.compat": """## `teson launch`
 
@@ -40,13 +41,29 @@ def describe(dependency: Dependency) -> str:
     return "\n".join([heading, "", *lines, ""]) if lines else ""
 
 
+def describe_losses(table: object) -> str:
+    """Returns a table of the names that only cost a warning."""
+    lines = ["**Names that Tesón only reads.** If one is missing, a warning says what is lost:", ""]
+    lines += ["| Library | Names | Without them |", "|---|---|---|"]
+    for group in optional_groups(table):
+        names = []
+        for owner in group.names:
+            read = [name for name in group.names[owner].split() if not name.endswith("=")]
+            names += read if group.names[owner] else owner.split("|")
+        listed = ", ".join(f"`{name.removeprefix('self.')}`" for name in names)
+        lines.append(f"| {group.package} | {listed} | {group.without} |")
+    return "\n".join([*lines, ""])
+
+
 def main() -> None:
     parts = [INTRODUCTION]
     for module, heading in SECTIONS.items():
         parts.append(heading)
-        for value in vars(importlib.import_module(module)).values():
+        table = importlib.import_module(module)
+        for value in vars(table).values():
             entries = value if type(value) is tuple else [value]
             parts += [describe(each) for each in entries if isinstance(each, Dependency)]
+        parts.append(describe_losses(table))
     print("\n".join(filter(None, parts)), end="")
 
 

@@ -168,10 +168,10 @@ def test_a_host_that_fails_by_itself_is_left_but_only_a_hang_is_evidence(case, g
     assert hosts_by_rank(run, 1) == [kept, *set(cluster.hosts) - {kept, bad}], run.text()
 
 
-def test_the_flight_recorder_names_a_hung_gpu(case):
-    run = start(case, *TWO, "--hang-timeout=30", ASYNCHRONOUS, 1800, "hung_gpu")
-    unfinished = "unfinished: nccl:all_reduce #29 of default_pg, scheduled"
-    expect(run, 0, "the others wait for rank 1", unfinished)
+def test_the_flight_recorder_of_gloo_is_saved(case):
+    """tests/cuda/mock_torchrun_test.py has those of NCCL."""
+    options = ["--hang-timeout=30", "--max-restarts=0"]
+    run = start(case, *TWO, *options, ASYNCHRONOUS, 1800, "deadlock").wait(300)
     entries = pickle.loads((run.folder / "logs/flight-gloo/rank_1").read_bytes())["entries"]
     assert [each["profiling_name"] for each in entries].count("gloo:all_reduce") == 2 * 14
 

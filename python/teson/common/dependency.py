@@ -6,9 +6,11 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Callable, NamedTuple
 
 # This is a library's own function, as a wrapper gets it. Its signature varies between versions, so
@@ -25,12 +27,17 @@ class Dependency(NamedTuple):
 
     `names` has them by owner, which is "module" or "module:Class". A name is an attribute, a
     "method(parameter)", or an attribute of instances: "self.name". Patched ones end with "=".
+    An owner without names only has to exist, and "module|module" gives alternatives for it.
+
+    A group that has `without` is optional: a missing name only makes `losses` warn.
     """
 
     package: str
     versions: str
     names: dict[str, str]
     purpose: str = ""  # for the reference page
+    without: str = ""  # what Tesón can no longer see or do if a name is missing
+    since: str = "0"  # Older releases never had the names, and get no warning.
 
     def missing(self, text: str) -> Exception:
         """The error that the other methods raise for a name that the package lacks."""
@@ -49,6 +56,23 @@ class Dependency(NamedTuple):
         except type(self.missing("")):
             return False
         return True
+
+    def first_missing(self) -> str:
+        """Returns a name that the script's libraries lack, or "". This method imports nothing.
+
+        In a module that the script has not imported, only the module's existence is checked.
+        """
+        for owner in self.names:
+            modules = owner.partition(":")[0].split("|")
+            library = sys.modules.get(modules[0].partition(".")[0])
+            if library is None or _release(_version(library)) < _release(self.since):
+                continue
+            if not any(map(_exists, modules)):
+                return modules[-1]
+            for name in self.members(owner) if modules[0] in sys.modules else ():
+                if self._look_up(owner, name) is None:
+                    return f"{owner.replace(':', '.')}.{name.removeprefix('self.')}"
+        return ""
 
     def members(self, owner: str) -> list[str]:
         """Returns the names that are declared for `owner`, without the mark of a patch."""
@@ -113,19 +137,56 @@ class Dependency(NamedTuple):
 
     def _find(self, owner: str, name: str) -> Any:
         """Imports and returns `owner`, which must have `name`."""
-        module, _, path = owner.partition(":")
-        try:
-            parts = filter(None, path.split("."))
-            found = functools.reduce(getattr, parts, importlib.import_module(module))
-            if _has(found, name):
-                return found
-        except (ImportError, AttributeError):
-            pass
+        if (found := self._look_up(owner, name)) is not None:
+            return found
         version = getattr(sys.modules.get(self.package), "__version__", "as installed")
         raise self.missing(
             f"{self.package} {version}, whose "
             f"{owner.replace(':', '.')} has no {name}; use {self.package} {self.versions}"
         )
+
+    @staticmethod
+    def _look_up(owner: str, name: str) -> Any:
+        """Like `_find`, but returns None if the owner or the name is missing."""
+        module, _, path = owner.partition(":")
+        try:
+            parts = filter(None, path.split("."))
+            found = functools.reduce(getattr, parts, importlib.import_module(module))
+            return found if _has(found, name) else None
+        except (ImportError, AttributeError):
+            return None
+
+
+def optional_groups(table: object) -> list[Dependency]:
+    """Returns the groups of a module of declarations whose missing names only cost a warning."""
+    return [each for each in vars(table).values() if isinstance(each, Dependency) and each.without]
+
+
+def losses(groups: Iterable[Dependency]) -> Iterator[str]:
+    """Yields one warning for each group of which the script's libraries lack a name."""
+    for group in groups:
+        if name := group.first_missing():
+            yield (
+                f"this release of {group.package} has no {name}, so {group.without}. "
+                f"Tesón knows {group.package} {group.versions}"
+            )
+
+
+def _version(library: object) -> str:
+    return str(getattr(library, "__version__", "9999"))
+
+
+def _release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+
+
+def _exists(module: str) -> bool:
+    """Whether a module of an imported package exists. `find_spec` would import its parents."""
+    if module in sys.modules:
+        return True
+    package, *parents, name = module.split(".")
+    folders = [Path(root, *parents) for root in getattr(sys.modules[package], "__path__", ())]
+    return any((each / name).is_dir() or any(each.glob(f"{name}.*")) for each in folders)
 
 
 def _has(owner: Any, name: str) -> bool:

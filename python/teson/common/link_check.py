@@ -28,8 +28,9 @@ _PAIR_SECONDS = 20  # and five times what the node has needed alone
 _EXIT_SECONDS = 2
 _REPEATS = 8
 _ELEMENTS = {"gloo": 1 << 20, "nccl": 1 << 25}
-# How torch names the results that NCCL gives for a dead path. A lack of GPU memory has another.
-_NETWORK_ERRORS = ("ncclRemoteError", "ncclSystemError")
+# The results that NCCL gives for a dead path, as torch names them, and in NCCL's own words, which
+# torch 2.16 passes on. A lack of GPU memory has another result.
+_NETWORK_ERRORS = ("ncclRemoteError", "ncclSystemError", "network error", "unhandled system error")
 
 Fields = dict[str, Any]
 
@@ -47,7 +48,9 @@ def _measure(setup: Fields, order: Fields, local_rank: int) -> Fields:
     rank = order["first_rank"] + local_rank
     size = order["world_size"]
     store = dist.TCPStore(order["address"], order["port"], size, is_master=rank == 0)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=size)
+    # Without a device, torch 2.16 connects the GPU of LOCAL_RANK, which the script may not use.
+    device = torch.device("cuda", gpu) if backend == "nccl" else None
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size, device_id=device)
     values = torch.empty(_ELEMENTS[backend], device="cuda" if backend == "nccl" else "cpu")
     seconds = []
     for _ in range(_REPEATS):

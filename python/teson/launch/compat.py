@@ -1,7 +1,8 @@
 """Declares every private name of another library that `teson launch` uses, and every patch.
 
 An override whose original has been renamed would silently stop running, so each group of names is
-checked when the group is first needed. common/dependency.py explains the notation, and
+checked when the group is first needed. A group with `without` is optional, and only costs a warning
+at the first step. common/dependency.py explains the notation, and
 tests/tooling/python_layers_test.py finds undeclared names. The end of this file lists the
 libraries, classes and settings for which Tesón makes exceptions.
 """
@@ -106,14 +107,23 @@ TRITON = Dependency(
         "triton.runtime.autotuner:Autotuner": "__init__= self.do_bench",
         "triton.runtime.jit:KernelInterface": "__getitem__=",
     },
+    without="workers may tune their kernels differently, and an audit may blame a healthy GPU",
 )
 # Older releases of torch lack the next two groups of names, which are therefore optional.
 TORCH_SINCE_2_8 = Dependency(
     "torch",
     "2.8 to 2.16",
     {"torch._C": "_storage_Use_Count", "torch._C._autograd": "_top_saved_tensors_default_hooks"},
+    without="--shards copies each gradient once more",
+    since="2.8",
 )
-TORCH_SWAPPING = Dependency("torch", "2.13 to 2.16", {"torch:UntypedStorage": "_swap_data_ptr_"})
+TORCH_SWAPPING = Dependency(
+    "torch",
+    "2.13 to 2.16",
+    {"torch:UntypedStorage": "_swap_data_ptr_"},
+    without="a GPU holds a second copy of the gradients",
+    since="2.13",
+)
 BITSANDBYTES = Dependency(
     "bitsandbytes",
     "0.51",
@@ -139,6 +149,8 @@ TORCHDATA = Dependency(
         "torchdata.stateful_dataloader:StatefulDataLoader": "__init__= __iter__= "
         "self.next_iter_state self._initial_iter_for_state_dict"
     },
+    without="a restarted worker may not find its place in a StatefulDataLoader",
+    since="0.8",
 )
 DYNAMO = Dependency(
     "torch",
@@ -249,7 +261,7 @@ SAFETENSORS = Dependency(
 _ROLLOUTS = "_generate_single_turn _calculate_rewards _prepare_inputs self._step self._metrics"
 TRL = Dependency(
     "trl",
-    "0.24 to 1.20",
+    "0.24 to 1.21",
     {
         "trl.trainer.sft_trainer:SFTTrainer": "self._metrics self._total_train_tokens",
         "trl.trainer.grpo_trainer:GRPOTrainer": f"{_ROLLOUTS} self._current_train_step_time",
@@ -260,21 +272,56 @@ TRL = Dependency(
         "trl.experimental.sdpo.sdpo_trainer:SDPOTrainer": "self._step self._buffered_inputs",
     },
 )
-# This name is not checked. If axolotl renames the method, Tesón handles the method's changes like
-# any other side effect of a microbatch.
 AXOLOTL = Dependency(
-    "axolotl", "0.21", {"axolotl.core.trainers.base:AxolotlTrainer": "_accumulate_token_counts"}
+    "axolotl",
+    "0.21",
+    {"axolotl.core.trainers.base:AxolotlTrainer": "_accumulate_token_counts"},
+    without="its counts of tokens are handled like any other side effect of a microbatch",
+    since="0.21",
 )
 VLLM = Dependency(
     "trl",
-    "1.20",
+    "1.20 to 1.21",
     {
-        "trl.generation.vllm_client:VLLMClient": "init_communicator= update_named_params= "
-        "close_communicator self.communicator _finish_weight_update",
-        "trl.generation.vllm_generation:VLLMGeneration": "sync_weights= generate=",
+        "trl.generation.vllm_client:VLLMClient": "init_communicator= close_communicator "
+        "reset_prefix_cache _finish_weight_update",
+        "trl.generation.vllm_generation:VLLMGeneration": "sync_weights= generate= "
+        "_iter_named_params=",
         "trl.trainer.grpo_trainer:GRPOTrainer": "self._last_loaded_step "
         "_get_per_token_logps_and_entropies(batch_size)",
     },
+)
+VLLM_ENGINE = Dependency(
+    "trl",
+    "1.21",
+    {
+        "trl.generation.vllm_generation:VLLMGeneration": "_init_weight_transfer_engine= "
+        "self._weight_transfer_engine"
+    },
+    without="a new leader may fail to take over a vLLM server",
+    since="1.21",
+)
+
+# integrations/imports.py adapts a library when the script imports one of these modules. If a
+# library has moved its module, the adapter never runs.
+_NOT_ADAPTED = "Tesón cannot adapt it, and its workers may train apart or write the same files"
+ADAPTED_TRANSFORMERS = PRETRAINED._replace(
+    names={
+        f"transformers.{module}": ""
+        for module in "trainer trainer_callback training_args modeling_utils processing_utils "
+        "tokenization_utils_base".split()
+    },
+    without=_NOT_ADAPTED,
+)
+ADAPTED_ACCELERATE = ACCELERATE._replace(
+    names={"accelerate.accelerator": "", "accelerate.state": ""}, without=_NOT_ADAPTED
+)
+ADAPTED_PEFT = PEFT._replace(names={"peft.peft_model": ""}, without=_NOT_ADAPTED)
+ADAPTED_SAFETENSORS = SAFETENSORS._replace(names={"safetensors.torch": ""}, without=_NOT_ADAPTED)
+ADAPTED_TRL = TRL._replace(
+    names={"trl.trainer.sft_trainer": "", "trl.trainer.grpo_trainer": ""},
+    without="Tesón cannot check the names by which it divides a trainer's work",
+    since="0.14",
 )
 
 # The census (state/census.py), which scans a script's objects for changes, makes the following
@@ -284,8 +331,8 @@ VLLM = Dependency(
 NOT_WATCHED = frozenset(
     """_io _thread asyncio concurrent logging multiprocessing queue socket subprocess tempfile
     threading weakref _weakrefset unittest typing.TypeVar typing._Final dataclasses.Field _csv csv
-    argparse.ArgumentParser aiohttp httpx requests urllib3 fsspec huggingface_hub.hf_api jinja2
-    psutil loguru rich tqdm matplotlib mlflow swanlab tensorboard tensorboardX trackio wandb
+    argparse.ArgumentParser aiohttp httpx httpx2 requests urllib3 fsspec huggingface_hub.hf_api
+    jinja2 psutil loguru rich tqdm matplotlib mlflow swanlab tensorboard tensorboardX trackio wandb
     accelerate torchdata triton trl.generation torch._dynamo torch._inductor torch._ops torch.amp
     torch.autograd torch.cuda torch.distributed torch.fx torch.jit torch.profiler
     torch.utils.data.dataloader._BaseDataLoaderIter
@@ -295,9 +342,9 @@ NOT_WATCHED = frozenset(
     transformers.trainer_callback.TrainerState transformers.trainer_utils.TrainerMemoryTracker
     kernels""".split()
     # The following clients and classes hold credentials, which must not reach a checkpoint.
-    + """os._Environ http urllib ssl httpcore grpc aiobotocore boto3 botocore azure msal google.auth
-    google.cloud google.oauth2 authlib oauthlib hvac kubernetes anthropic openai clearml comet_ml
-    neptune huggingface_hub.inference""".split()
+    + """os._Environ http urllib ssl httpcore httpcore2 grpc aiobotocore boto3 botocore azure msal
+    google.auth google.cloud google.oauth2 authlib oauthlib hvac kubernetes anthropic openai clearml
+    comet_ml neptune huggingface_hub.inference""".split()
 )
 # These dataclasses are in NOT_WATCHED, but the census watches attributes that a script adds.
 EXTENSIBLE = frozenset(f"transformers.trainer_callback.Trainer{x}" for x in ("Control", "State"))

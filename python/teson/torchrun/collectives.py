@@ -8,58 +8,114 @@ import os
 import pickle
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
-from teson.torchrun import messages
+from teson.torchrun import messages, patches
 
-# The functions that dump torch's flight recorders, by backend.
-_RECORDERS = {"nccl": "_dump_nccl_trace", "gloo": "_dump_fr_trace"}
+# These are the backends' own names. Since torch 2.16, a script that asks for "nccl" gets "nccl2".
+_GPU_BACKENDS = {"nccl", "nccl2", "nccl-lazy"}
+_SILENT_BACKEND = "fake"  # It never communicates.
 _RECORDER_SECONDS = 30
 _TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/link_check.py
 _DEFAULT_TIMEOUT_SECONDS = (600, 1800)  # the defaults of NCCL, and of gloo and most frameworks
+_BARRIER_SIZES = ([], [[1]])  # Older recorders show a barrier as an all-reduce of one element.
+_SPINS = "a rank that hangs on its GPU counts as working; set --hang-timeout"
 
 Entry = dict[str, Any]  # one collective in a flight recorder's dump
+
+
+def _groups() -> dict[str, Any]:
+    """Returns the rank's process groups, by a name that is the same on all of a group's ranks."""
+    groups = {}
+    with contextlib.suppress(KeyError, AttributeError):  # See patches.GROUPS.
+        world = sys.modules["torch.distributed.distributed_c10d"]._world
+        for group, ranks in list(world.pg_group_ranks.items()):
+            with contextlib.suppress(KeyError):  # The script is making or destroying this group.
+                groups[f"{world.pg_names[group]}/{next(iter(ranks), 0)}"] = group
+    return groups
+
+
+def _backends_of(group: Any) -> set[str]:
+    with contextlib.suppress(AttributeError, RuntimeError):  # See patches.BACKENDS.
+        names = {group._get_backend(device).name() for device in group._device_types}
+        # A process group that is written in Python is its own backend.
+        return names or {type(group).__name__}
+    return set()
+
+
+def _backends() -> set[str]:
+    return {name for group in _groups().values() for name in _backends_of(group)}
 
 
 def issued_collectives() -> dict[str, int]:
     """Counts the collectives of each process group. NCCL counts one when the host enqueues it."""
     issued = {}
-    with contextlib.suppress(KeyError, AttributeError):
-        world = sys.modules["torch.distributed.distributed_c10d"]._world
-        for group, ranks in list(world.pg_group_ranks.items()):
-            with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # Some cannot count.
-                name = f"{world.pg_names[group]}/{next(iter(ranks), 0)}"
-                issued[name] = group._get_sequence_number_for_group()
+    for name, group in _groups().items():
+        with contextlib.suppress(AttributeError, RuntimeError):  # See `blind_spots`.
+            issued[name] = group._get_sequence_number_for_group()
     return issued
 
 
 def has_own_timeout() -> bool:
-    """Whether the script has said how long a collective may wait."""
-    with contextlib.suppress(LookupError, AttributeError, RuntimeError):
+    """Whether the script has said how long a collective may wait, or may have said so."""
+    if patches.BACKENDS.first_missing() or patches.TIMEOUTS.first_missing():
+        return True
+    with contextlib.suppress(LookupError, AttributeError, RuntimeError):  # There is no group yet.
         group = sys.modules["torch.distributed"].group.WORLD
         timeout = group._get_backend(group._device_types[0]).options._timeout
         return timeout.total_seconds() not in _DEFAULT_TIMEOUT_SECONDS
     return False
 
 
-def _dump(backend: str, **options: bool) -> bytes:
-    """Returns a flight recorder's pickle, or an empty one if torch lacks the recorder."""
+def blind_spots() -> Iterator[str]:
+    """Yields a warning for each of the script's backends of which Tesón cannot see everything."""
+    counted = issued_collectives().keys()
+    uncounted = {name: group for name, group in _groups().items() if name not in counted}
+    for backend in sorted(_backends() - {_SILENT_BACKEND}):
+        if backend != "gloo" and backend not in _GPU_BACKENDS:
+            yield (
+                f"Tesón does not know torch's backend '{backend}', so it may not see a rank that "
+                "hangs in a collective, and cannot test the hosts' links; set --hang-timeout"
+            )
+            continue
+        if _dump(backend, includeCollectives=False) is None:
+            unread = f"Tesón cannot read the flight recorder of torch's backend '{backend}'"
+            if backend in _GPU_BACKENDS:
+                yield f"{unread}, so {_SPINS}"
+            elif patches.RECORDERS.first_missing():
+                yield f"{unread}, so it cannot show the collective in which a rank hangs"
+        is_uncounted = any(_backends_of(group) == {backend} for group in uncounted.values())
+        if is_uncounted and not patches.COUNTS.first_missing():
+            yield f"torch's backend '{backend}' has no counts, so {patches.COUNTS.without}"
+
+
+def _dump(backend: str, **options: bool) -> bytes | None:
+    """Returns the pickle of a backend's flight recorder, or None if torch has no way to read it."""
     with contextlib.suppress(KeyError, AttributeError, TypeError, RuntimeError):
         native = sys.modules["torch"]._C._distributed_c10d
-        return bytes(getattr(native, _RECORDERS[backend])(**options))
-    return pickle.dumps({})
+        if backend == "nccl":
+            return bytes(native._dump_nccl_trace(**options))
+        if backend == "gloo":  # Older releases have no other, and take no `backend`.
+            return bytes(native._dump_fr_trace(**options))
+        return bytes(native._dump_fr_trace(backend=backend, **options))
+    return None
 
 
-def unfinished_collectives(backend: str) -> list[Entry]:
-    """Returns the flight recorder's entry for each process group's first unfinished collective."""
-    record = pickle.loads(_dump(backend, includeStackTraces=False))
+def _entries(backend: str) -> list[Entry]:
+    record = _dump(backend, includeStackTraces=False)
+    return list(pickle.loads(record).get("entries", [])) if record else []
+
+
+def _unfinished(backend: str, entries: list[Entry]) -> list[Entry]:
+    """Returns the entry for each process group's first unfinished collective."""
     first: dict[str, Entry] = {}
-    for entry in record.get("entries", []):
+    for entry in entries:
         group = entry["process_group"][0]
         first.setdefault(group, entry)
         # NCCL finishes collectives in order, and never retires the parts of a coalesced one.
-        if entry["retired"] and (backend == "nccl" or first[group] is entry):
+        if entry["retired"] and (backend in _GPU_BACKENDS or first[group] is entry):
             del first[group]
     return list(first.values())
 
@@ -67,28 +123,50 @@ def unfinished_collectives(backend: str) -> list[Entry]:
 class GpuQueue:
     """The collectives that a stuck rank's GPU has yet to finish.
 
-    Reading NCCL's recorder queries CUDA events, so that is done rarely, and never once a CUDA graph
-    may have captured some.
+    Reading NCCL's recorder may query CUDA events, so that is done rarely, and never once a CUDA
+    graph may have captured some. No recorder sees the collectives of a graph anyway.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], None]) -> None:
         self.has_graphs = False
+        self._warn = warn
         self._entries: list[Entry] = []
         self._due = 0.0
 
     def update(self, is_stuck: bool) -> None:
-        if not is_stuck or self.has_graphs:
+        if not is_stuck:
             self._entries = []
         elif time.monotonic() > self._due:
             self._due = time.monotonic() + _RECORDER_SECONDS
-            self._entries = unfinished_collectives("nccl")
+            self._entries = self._read()
+
+    def _read(self) -> list[Entry]:
+        used = _backends() & _GPU_BACKENDS
+        if self.has_graphs:
+            if used:
+                self._warn(f"the flight recorder does not see into CUDA graphs, so {_SPINS}")
+            return []
+        # torchft's groups are unknown to torch.distributed, but the old backend records them.
+        records = {backend: _entries(backend) for backend in used | {"nccl"}}
+        is_readable = all(_dump(backend, includeCollectives=False) for backend in used)
+        counts = issued_collectives()
+        groups = _groups().items()
+        has_issued = any(counts.get(name) and _backends_of(group) & used for name, group in groups)
+        if is_readable and has_issued and not any(records.values()):
+            self._warn(
+                f"torch's flight recorder is off, so {_SPINS}, or TORCH_NCCL_TRACE_BUFFER_SIZE=2000"
+            )
+        return [each for backend in records for each in _unfinished(backend, records[backend])]
 
     def has_work(self) -> bool:
-        """Whether a collective is waiting that is not a barrier, an all-reduce of one element."""
-        return any(each["input_sizes"] != [[1]] for each in self._entries)
+        """Whether a collective is waiting that is not a barrier."""
+        return any(each["input_sizes"] not in _BARRIER_SIZES for each in self._entries)
 
     def started(self) -> dict[str, int]:
-        """Maps each collective to 1 once started, which only TORCH_NCCL_ENABLE_TIMING reveals."""
+        """Maps each collective to 1 once started.
+
+        Only the recorder of the old NCCL backend reveals that, with TORCH_NCCL_ENABLE_TIMING.
+        """
         name = "{process_group[0]}#{collective_seq_id}".format_map
         entries = [each for each in self._entries if not each["is_p2p"]]
         return {name(each): int(each["state"] == "started") for each in entries}
@@ -97,12 +175,12 @@ class GpuQueue:
 def save_flight_records(logs: Path, rank: int) -> str:
     """Writes the flight records for torchfrtrace. Returns a line for each unfinished collective."""
     text = ""
-    for backend in _RECORDERS:
-        for entry in unfinished_collectives(backend):
+    for backend in sorted(_backends() | {"nccl", "gloo"}):
+        entries = _entries(backend)
+        for entry in _unfinished(backend, entries):
             text += "unfinished: {profiling_name} #{collective_seq_id}".format_map(entry)
             text += " of {process_group[1]}, {state}\n".format_map(entry)
-        record = _dump(backend)
-        if pickle.loads(record).get("entries"):
+        if entries and (record := _dump(backend)):
             folder = logs / f"flight-{backend}"
             with contextlib.suppress(OSError):
                 folder.mkdir(exist_ok=True)

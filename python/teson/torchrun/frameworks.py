@@ -178,6 +178,9 @@ def _adapt_megatron(saves: Saves, module: Any) -> None:
     It loads a global one as "torch_dist", whatever format it has written.
     """
     if not hasattr(module, "checkpoint_and_decide_exit"):  # This is older than Megatron Core 0.10.
+        saves.link.warn(
+            "this Megatron-LM has no checkpoint_and_decide_exit, so it cannot save on request"
+        )
         return
     link = saves.link
     saved_iteration = None

@@ -25,9 +25,12 @@ def _agree_on_checkpoint(saves: Saves, trainer: Trainer, named: object) -> Choic
     """Rank 0 looks at the files, and tells the other ranks through torch's store."""
     import torch.distributed as dist
 
+    def default_store() -> Any:
+        return dist.distributed_c10d._get_default_store()
+
     paths = begin_stage(saves)
     is_alone = trainer.args.world_size == 1 or not dist.is_initialized()
-    store = None if is_alone else dist.distributed_c10d._get_default_store()
+    store = None if is_alone else saves.link.guarded(default_store)
     key = f"teson/checkpoint/{saves.stage}"
     if store and dist.get_rank() > 0:
         return Choice(*json.loads(store.get(key)))

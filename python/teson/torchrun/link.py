@@ -20,9 +20,10 @@ import time
 from pathlib import Path
 from typing import Any, Callable, TypeVar
 
+from teson.common.dependency import losses, optional_groups
 from teson.common.file_events import muted
 from teson.program import LIBRARY
-from teson.torchrun import collectives, messages
+from teson.torchrun import collectives, messages, patches
 from teson.torchrun.channel import STACK_SIGNAL, Channel, pid_of_peer
 from teson.torchrun.messages import Stuck, Verdict
 
@@ -52,7 +53,7 @@ class Link:
     def __init__(self, node: str) -> None:
         self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
         self.awaits_data: Callable[[], bool] = lambda: False
-        self.gpu_queue = collectives.GpuQueue()
+        self.gpu_queue = collectives.GpuQueue(self.warn)
         self._node = node
         self._failed_hooks: set[str] = set()
         self._connect()
@@ -141,6 +142,8 @@ class Link:
         )
         self._setup_due = 0
         self.send_setup()
+        if claim > Claim.IMPORTS_TORCH:
+            self.guarded(self._warn_of_blind_spots)
 
     def send_setup(self) -> None:
         """Sends the setup that a test of this host needs. Frequent calls are ignored."""
@@ -167,6 +170,10 @@ class Link:
     def wait_for_verdict(self, seconds: float) -> None:
         with self._agreement:
             self._agreement.wait_for(lambda: self.verdict != Verdict.PENDING, seconds)
+
+    def _warn_of_blind_spots(self) -> None:
+        for text in (*losses(optional_groups(patches)), *collectives.blind_spots()):
+            self.warn(text)
 
     def _on_exit(self) -> None:
         if not hasattr(sys, "last_value"):  # Python sets last_value after an uncaught exception.

@@ -37,7 +37,7 @@ _TRAINERS_PASS = ("transformers.trainer", "training_step")  # The batch is loade
 _MODULES_OF_FETCHES = {"queue", "concurrent.futures._base", "multiprocessing.pool", "fsspec.asyn"}
 _JOIN = ("threading", "join")  # A joining thread is not stuck, since the other thread may work.
 # A thread in one of these modules waits for a server, as when a prefetcher reads from a bucket.
-_MODULES_OF_REQUESTS = {"http.client", "httpcore._sync.http11"}
+_MODULES_OF_REQUESTS = {"http.client", "httpcore._sync.http11", "httpcore2._sync.http11"}
 
 
 def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:

@@ -1,7 +1,8 @@
 """Every patch that `teson torchrun` applies to another library, and the private names that it uses.
 
-A name that a release of the library lacks costs a warning, and never the job. tools/patches_page.py
-makes docs/reference/patches.md from this table, and tests/tooling/python_layers_test.py keeps it
+A name that a release of the library lacks costs a warning, and never the job: a patch warns when it
+is applied, and a group with `without` when the process becomes a rank. tools/patches_page.py makes
+docs/reference/patches.md from this table, and tests/tooling/python_layers_test.py keeps it
 complete.
 """
 
@@ -11,9 +12,8 @@ from teson.common.dependency import Dependency
 
 STEPS = Dependency(
     "torch",
-    "2.3 to 2.13",
+    "2.3 to 2.16",
     {
-        "torch": "_disable_dynamo",
         "torch._C": "_current_graph_task_id",
         "torch.autograd": "backward=",
         "torch.nn:Module": "__call__= load_state_dict=",
@@ -21,8 +21,6 @@ STEPS = Dependency(
         "torch.amp:GradScaler": "step=",
         "torch.cuda.amp:GradScaler": "step=",
         "torch.cuda:CUDAGraph": "capture_begin= capture_end= replay=",
-        "torch.distributed.tensor:DTensor": "_local_tensor",
-        "torch.distributed.checkpoint.state_dict": "_init_optim_state",
     },
     purpose="Counts steps, and samples their inputs, losses and weights.",
 )
@@ -43,14 +41,8 @@ SAFETENSORS = Dependency(
     purpose="Sees the writes of its native code, and makes that of a checkpoint atomic.",
 )
 PROCESS_GROUPS = STEPS._replace(
-    names={
-        "torch._C": "_distributed_c10d",
-        "torch.distributed.distributed_c10d": "_update_default_pg= _world _get_default_store",
-        "torch.distributed:ProcessGroup": "_get_sequence_number_for_group _get_backend "
-        "_device_types",
-        "torch._C._distributed_c10d:Backend.Options": "_timeout",
-    },
-    purpose="Learns which process is which rank, and counts its collectives.",
+    names={"torch.distributed.distributed_c10d": "_update_default_pg= _get_default_store"},
+    purpose="Learns which process is which rank.",
 )
 TRAINER = Dependency(
     "transformers",
@@ -62,7 +54,6 @@ TRAINER = Dependency(
     },
     purpose="Resumes a Trainer, saves on request, and takes snapshots.",
 )
-TRL = Dependency("trl", "1.20", {"trl:GRPOTrainer": "self._buffered_inputs"})
 _FIT = "fit= save_checkpoint="
 _CONNECTOR = "trainer.connectors.accelerator_connector:_AcceleratorConnector"
 _CHOICE = "_choose_and_init_cluster_environment= self._parallel_devices"
@@ -92,7 +83,7 @@ TITAN = Dependency(
 )
 SHARDS = Dependency(
     "torch",
-    "2.13",
+    "2.13 to 2.16",
     {
         "torch.distributed.checkpoint": "_nested_dict _traverse",
         "torch.distributed.checkpoint.state_dict_saver": "_stateful_to_state_dict",
@@ -108,6 +99,8 @@ COMPILE_CACHES = SHARDS._replace(
         "torch._functorch._aot_autograd.autograd_cache:AOTAutogradCache": "_get_tmp_dir=",
     },
     purpose="After a restart, gives each rank the compiled graphs that it used before.",
+    without="a restarted rank compiles its graphs again",
+    since="2.8",
 )
 MEGATRON = Dependency(
     "megatron-core",
@@ -150,4 +143,81 @@ PYTHON = Dependency(
         "argparse:ArgumentParser": "parse_args= _get_option_tuples=",
     },
     purpose="Shows only the first cause's traceback. Adds our options to another launcher's.",
+)
+
+# Tesón only reads the following names, or waits for the import of these modules. Nothing would fail
+# without them, so each group says what would be lost.
+_C10D = "torch.distributed.distributed_c10d"
+GROUPS = STEPS._replace(
+    names={f"{_C10D}:_world": "pg_group_ranks pg_names"},
+    without="Tesón cannot see the script's collectives: it names no rank in a hang and no "
+    "straggler, and a rank that hangs on its GPU counts as working",
+)
+COUNTS = STEPS._replace(
+    names={f"{_C10D}:ProcessGroup": "_get_sequence_number_for_group"},
+    without="Tesón names no straggler, and no rank that the others wait for",
+)
+BACKENDS = STEPS._replace(
+    names={f"{_C10D}:ProcessGroup": "_get_backend _device_types"},
+    without="Tesón cannot see the backends' timeouts and flight recorders, and ends a hang only "
+    "with --hang-timeout",
+)
+TIMEOUTS = STEPS._replace(
+    names={f"{_C10D}:ProcessGroupGloo._Options": "_timeout"},
+    without="Tesón cannot see the script's timeout for collectives, and ends a hang only with "
+    "--hang-timeout",
+)
+# Each backend needs another function, so `collectives.blind_spots` tries those that are in use.
+RECORDERS = STEPS._replace(names={"torch._C:_distributed_c10d": "_dump_fr_trace"}, since="2.9")
+OLD_NCCL_RECORDER = STEPS._replace(names={"torch._C:_distributed_c10d": "_dump_nccl_trace"})
+EAGER_HOOKS = STEPS._replace(
+    names={"torch": "_disable_dynamo"},
+    without="torch.compile may trace Tesón's hooks, which then miss steps",
+)
+LOCAL_SHARDS = STEPS._replace(
+    names={"torch.distributed.tensor:DTensor": "_local_tensor"},
+    without="the resume check cannot see sharded weights",
+    since="2.5",
+)
+FAKE_STEPS = STEPS._replace(
+    names={"torch.distributed.checkpoint.state_dict": "_init_optim_state"},
+    without="Tesón may take the loading of optimizer state for a step",
+)
+DISTRIBUTED_SAVES = STEPS._replace(
+    names={"torch.distributed.checkpoint.state_dict_saver": "save async_save"},
+    without="Tesón cannot see when a distributed checkpoint is complete",
+)
+TRAINER_LOOP = TRAINER._replace(
+    names={"transformers.trainer:Trainer": "training_step get_batch_samples"},
+    without="Tesón may miss a Trainer's deadlock, and a finished Trainer may take a step more",
+)
+TRAINER_SAVES = TRAINER._replace(
+    names={"transformers.trainer:Trainer": "_save save_model _inner_training_loop"},
+    without="Tesón cannot see whether a subclass of Trainer saves more than a snapshot holds; "
+    "set --snapshots=off",
+)
+TRL = Dependency(
+    "trl",
+    "1.20 to 1.21",
+    {"trl.trainer.grpo_trainer:GRPOTrainer": "self._buffered_inputs"},
+    without="Tesón cannot see the generations that a snapshot would lack; set --snapshots=off",
+    since="0.16",
+)
+LIGHTNING_TRAINER = LIGHTNING._replace(
+    names={"lightning.pytorch.trainer.trainer": "", "pytorch_lightning.trainer.trainer": ""},
+    without="Tesón cannot resume `fit`; use --resume",
+)
+TITAN_CHECKPOINTS = TITAN._replace(
+    names={"torchtitan.components.checkpoint|torchtitan.components.checkpointer.base": ""},
+    without="torchtitan neither saves on request nor takes snapshots",
+)
+TORCHFT_MANAGER = TORCHFT._replace(
+    names={"torchft.manager:Manager": "current_step errored"},
+    without="Tesón cannot count the groups' commits",
+)
+HTTP_WAITS = Dependency(
+    "httpcore",
+    "1 to 2",
+    {"httpcore._sync.http11": "", "httpcore2._sync.http11": ""},
+    without="Tesón may take a long wait for an HTTP server for a deadlock; set --hang-timeout",
 )

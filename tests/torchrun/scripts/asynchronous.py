@@ -6,7 +6,6 @@ before step 18.
 
 import datetime
 import os
-import pickle
 import socket
 import sys
 import time
@@ -29,26 +28,12 @@ if os.path.exists("state.pt"):
     first, weights = torch.load("state.pt")
     net.load_state_dict(weights)
 
-
-def dump_nccl_trace(**_):
-    """As torch 2.13 with TORCH_NCCL_ENABLE_TIMING, if the last rank's GPU hangs in a kernel."""
-    entry = {"process_group": ("0", "default_pg"), "collective_seq_id": 29, "is_p2p": False}
-    entry |= {"profiling_name": "nccl:all_reduce", "retired": False, "input_sizes": [[512]]}
-    entry["state"] = "scheduled" if rank == dist.get_world_size() - 1 else "started"
-    # The parts of a coalesced collective are never retired, but only the whole.
-    part = entry | {"collective_seq_id": 28, "state": "scheduled"}
-    return pickle.dumps({"entries": [part, part | {"retired": True}, entry]})
-
-
 for step in range(first + 1, max(first, 15) + 4 if attempt else 10**6):
     while step == 15 and os.path.exists("hold"):
         time.sleep(0.1)
     net(torch.full((1, 512), (rank + step % 7) / 100)).square().mean().backward()
     if step == 15 and "deadlock" in sys.argv and attempt < 2:
         dist.recv(torch.empty(1), (rank + 1) % dist.get_world_size(), group)
-    if step == 15 and "hung_gpu" in sys.argv and not attempt:
-        torch._C._distributed_c10d._dump_nccl_trace = dump_nccl_trace
-        time.sleep(3600)
     for work in [dist.all_reduce(p.grad, group=group, async_op=True) for p in net.parameters()]:
         work.wait()
     optimizer.step()

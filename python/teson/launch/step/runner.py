@@ -13,7 +13,8 @@ from typing import Any, Callable, TypeVar
 
 import torch
 
-from teson.launch import NamedObjects, Refusal, Unsupported
+from teson.common.dependency import losses, optional_groups
+from teson.launch import NamedObjects, Refusal, Unsupported, compat
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
@@ -141,6 +142,8 @@ class StepRunner:
         )
         if not self._is_checked:
             self.registry.check()
+            for loss in losses(optional_groups(compat)) if self.workers.leads else ():
+                self.workers.warn(loss)
             self._is_checked = True
         claims["the trainable parameters"] = digest(repr(step.gradients.layout()))
         round_ = Round(

@@ -17,6 +17,7 @@ from vllm_server import Server
 pytestmark = [pytest.mark.soak, pytest.mark.forks("trl_for_mock_gpus")]
 
 TRAINERS, VLLM = SCRIPTS / "trainers.py", SCRIPTS.parent / "vllm_stand_in"
+NEWER_TRL = FOLDER.parent / "newer_trl"
 # All but those for XLA and NPUs, and adamw_anyprecision, whose torchdistx needs torch 1.
 OPTIMS = """schedule_free_adamw paged_adamw_8bit stable_adamw schedule_free_radam adafactor
 adamw_torch_fused schedule_free_sgd adamw_torch adamw_8bit sgd adagrad rmsprop paged_adamw_32bit
@@ -92,6 +93,25 @@ def test_a_vllm_server_gets_each_steps_weights_from_any_leader(case, features, t
     assert [each[1] for each in plain.rollouts] == [each[1] for each in calm.rollouts]
     lines = (map(json.loads, re.findall("FIRST (.*)", each)) for each in (run.text(), text))
     launching.assert_close(*map(list, lines), 1e-3)
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize("way", sample(["adapter", "engine", "older_vllm"], 1))
+def test_trl_1_21_sends_weights_from_any_leader(case, way, train):
+    if not NEWER_TRL.exists():
+        pytest.skip("TRL 1.21 is not installed; run make check-cuda")
+    has_lora = way == "adapter"
+    features = ["grpo", "vllm", *["lora"] * has_lora]
+    env = {"PYTHONPATH": f"{NEWER_TRL}:{PATHS['PYTHONPATH']}"}
+    env["STAND_IN_VLLM"] = "0.32.0" if way == "older_vllm" else "0.35.0"
+    calm = Server(has_lora=has_lora)
+    server = Server(has_lora=has_lora, kills=[("update", 2)])
+    alone = train("alone", features, env=env | calm.environment)
+    run = train("run", features, WAITING, replicas=2, options=SHARDS, env=env | server.environment)
+    assert not server.kills and "is back" in run.text(), run.text()
+    assert sha_of(run) == sha_of(alone) and run.summary()["steps_lost"] == 0
+    assert server.rollouts == calm.rollouts and len(dict(calm.rollouts)) == 9
+    assert len(server.trainers) == (0 if has_lora else 2)
 
 
 def test_random_rollouts_are_made_once(case, train):

@@ -100,25 +100,21 @@ class RolloutMixin(BufferedMixin):
         return getattr(self.args, "use_vllm", False)
 
     def _generate_single_turn(
-        self,
-        prompts: list[object],
-        images: object,
-        fields: object,
-        *others: object,
-        **keywords: object,
+        self, prompts: list[object], images: object, *others: object, **keywords: object
     ) -> Any:
         generate = super()._generate_single_turn
 
         def ask_server(_: int) -> Any:
             with vllm.rollout(self):
-                return generate(prompts, images, fields, *others, **keywords)
+                return generate(prompts, images, *others, **keywords)
 
         if self._teson_has_server:
             return self._teson_divide(RoundKind.once, ask_server, [prompts])[0]
 
         # Generation has as many parts as a step has microbatches. A batch with images stays whole,
-        # since the images come as tensors for the whole batch.
-        count = 1 if images or fields else self.args.gradient_accumulation_steps
+        # since up to TRL 1.20 they come as a dict of tensors for the whole batch.
+        has_fields = any(each for each in others if isinstance(each, dict))
+        count = 1 if images or has_fields else self.args.gradient_accumulation_steps
         per_prompt = getattr(self, "num_generations", 1)
         # The size is rounded up, so that all generations for a prompt are in one part.
         size = math.ceil(len(prompts) / (count * per_prompt)) * per_prompt
@@ -127,7 +123,7 @@ class RolloutMixin(BufferedMixin):
         def generate_part(index: int) -> Any:
             if sharding := current.runner().sharding:
                 sharding.retain_weights(current.runner().workers.device)
-            return generate(groups[index], images, fields, *others, **keywords)
+            return generate(groups[index], images, *others, **keywords)
 
         parts = self._teson_divide(RoundKind.map, generate_part, groups)
         if not isinstance(parts[0], tuple):

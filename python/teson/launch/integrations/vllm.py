@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from teson.launch import Unsupported, current
-from teson.launch.compat import VLLM, Original
+from teson.launch.compat import VLLM, VLLM_ENGINE, Original
 from teson.launch.runtime import process
 from teson.launch.tensor.sharded_tensor import full_tensor
 
@@ -21,41 +21,64 @@ _CLIENT = "trl.generation.vllm_client:VLLMClient"
 _GENERATION = "trl.generation.vllm_generation:VLLMGeneration"
 _ROLLOUT_SECONDS_MAX = 3600
 _is_in_rollout = False
+_script_stream: torch.cuda.Stream | None = None  # during a rollout on a GPU
 
 
 @functools.cache
 def adapt() -> None:
-    """Patches TRL so that only the leader joins the server's NCCL group, which fits one trainer."""
+    """Patches TRL so that only the leader joins the server's NCCL group, which fits one trainer.
+
+    TRL joins that group as it makes its client, or through vLLM's engine as it first sends weights.
+    For a LoRA adapter, TRL 1.21 may instead write files that the server loads, and joins no group.
+    """
     VLLM.check()
-    VLLM.wrap(f"{_CLIENT}.init_communicator")(_connect)
-    VLLM.wrap(f"{_CLIENT}.update_named_params")(
-        lambda send, client, metadata, weights: send(
-            client, metadata, _gathered(weights, torch.cuda.current_stream())
-        )
-    )
+    VLLM.wrap(f"{_CLIENT}.init_communicator")(_join_later)
+    if VLLM_ENGINE.is_met():
+        VLLM_ENGINE.wrap(f"{_GENERATION}._init_weight_transfer_engine")(_make_engine)
+    VLLM.wrap(f"{_GENERATION}._iter_named_params")(_gathered)
     for name in ("sync_weights", "generate"):
         VLLM.wrap(f"{_GENERATION}.{name}")(_only_in_rollout)
 
 
 @contextmanager
 def rollout(trainer: Any) -> Iterator[None]:
-    """Surrounds the leader's generation, and connects to the server if necessary.
-
-    A new leader first sends its weights, since the server may have the weights of any step."""
-    global _is_in_rollout
+    """Surrounds the leader's generation, and takes the server over if necessary."""
+    global _is_in_rollout, _script_stream
     generation = trainer.vllm_generation
     done = threading.Event()
     _is_in_rollout = current.runner().is_in_item and current.runner().workers.leads
+    if trainer.accelerator.device.type == "cuda":
+        _script_stream = torch.cuda.current_stream()
     threading.Thread(target=_report_waiting, args=(done,), daemon=True).start()
     try:
-        if generation.vllm_client.communicator is None:
-            generation.vllm_client.init_communicator(device=trainer.accelerator.device)
-            generation.sync_weights()
+        if _is_in_rollout and not getattr(generation, "_teson_is_leading", False):
+            _take_over(generation)
             trainer._last_loaded_step = trainer.state.global_step
         yield
     finally:
         _is_in_rollout = False
         done.set()
+
+
+def _take_over(generation: Any) -> None:
+    """Sends a new leader's weights, since the server may have the weights of any step."""
+    client = generation.vllm_client
+    if join := getattr(client, "_teson_join", None):
+        _finish_open_update(client)
+        join()
+    generation.sync_weights()
+    # Each worker numbers its adapters from 1, and the server's cache knows an adapter by its name.
+    client.reset_prefix_cache()
+    generation._teson_is_leading = True
+
+    def leave(leads: bool) -> None:
+        if not leads:
+            client.close_communicator()
+            generation._weight_transfer_engine = None
+            generation._teson_is_leading = False
+
+    if process.current:
+        process.current.leader_listeners.append(leave)
 
 
 def _report_waiting(done: threading.Event) -> None:
@@ -67,19 +90,18 @@ def _report_waiting(done: threading.Event) -> None:
         process.current.library.teson_script_still_waiting()
 
 
-def _connect(connect: Original, client: Any, **keywords: object) -> None:
-    """Joins the server's NCCL group, but only in a rollout, and only while this worker leads."""
-    if _is_in_rollout and process.current:
-        if _has_open_update(client):
-            client._finish_weight_update()
-        connect(client, **keywords)
-        process.current.leader_listeners.append(
-            lambda leads: None if leads else client.close_communicator()
-        )
+def _join_later(join: Original, client: Any, /, *arguments: object, **keywords: object) -> None:
+    """Leaves the joining of the server's NCCL group to `_take_over`."""
+    client._teson_join = functools.partial(join, client, *arguments, **keywords)
 
 
-def _has_open_update(client: Any) -> bool:
-    """Asks the server whether a dead leader has left a weight update unfinished.
+def _make_engine(make: Original, generation: Any) -> object:
+    _finish_open_update(generation.vllm_client)
+    return make(generation)
+
+
+def _finish_open_update(client: Any) -> None:
+    """Finishes a weight update, if the server says that a dead leader has left one open.
 
     Only the server knows, since the server may have been restarted. Simply trying to finish an
     update is unsafe: after an error in its workers, a tensor-parallel server answers the next call
@@ -87,22 +109,22 @@ def _has_open_update(client: Any) -> bool:
     question = {"method": "__getattr__", "args": ["_weight_update_active"]}
     requests = importlib.import_module("requests")  # The client's own session would retry.
     answer = requests.post(f"{client.base_url}/collective_rpc", json=question)
-    return bool(answer.ok) and "True" in answer.json()["results"]
+    if answer.ok and "True" in answer.json()["results"]:
+        client._finish_weight_update()
 
 
-def _gathered(
-    weights: Iterator[Any], stream: torch.cuda.Stream
-) -> Iterator[tuple[str, torch.Tensor]]:
+def _gathered(weights: Original, generation: Any) -> Iterator[tuple[str, torch.Tensor]]:
     """Yields each name with its whole weight, ready for use on the consumer's CUDA stream.
 
-    The weights are gathered on the script's `stream`, since some releases of vLLM iterate on
-    another stream."""
-    gathered = ((name, full_tensor(weight)) for name, weight in weights)
+    The weights are gathered on the script's stream, since some releases of vLLM iterate on another
+    stream."""
+    assert _script_stream, "TRL sends weights only from a GPU"
+    gathered = ((name, full_tensor(weight)) for name, weight in weights(generation))
     while True:
-        with torch.cuda.stream(stream):
+        with torch.cuda.stream(_script_stream):
             if (pair := next(gathered, None)) is None:
                 return
-        torch.cuda.current_stream().wait_stream(stream)
+        torch.cuda.current_stream().wait_stream(_script_stream)
         pair[1].record_stream(torch.cuda.current_stream())
         yield pair
 

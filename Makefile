@@ -10,7 +10,7 @@ COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/py
 RUN_TESTS = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
 RUN_SOAK = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE build/venv/bin/python tools/soak.py $(BUILD) -j $(JOBS) \
 	$(if $(filter-out 0,$(ALL)),--all) $(if $(SEED),--seed=$(SEED)) $(if $(PART),--part=$(PART))
-.PHONY: help setup configure build programs demo docs train test test-slow lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
+.PHONY: help setup configure build programs demo docs train test test-slow test-newest lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -50,6 +50,11 @@ test: configure ## builds and runs the unit tests and short real jobs; the last 
 test-slow: build ## runs the other tests of CI: faults, clusters, simulations, Hugging Face
 	@tools/setup --test-tools
 	@$(RUN_TESTS) -R '$(SLOW_TESTS)'
+
+test-newest: programs ## installs the wheel without pins, and runs each command through a kill; needs 20 GB of disk
+	@tools/setup --test-tools
+	@tools/setup --package-tools
+	@OMP_WAIT_POLICY=PASSIVE build/venv/bin/pytest -m soak tests/install/newest_test.py
 
 lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),configure) ## lints new files; LINTERS="ruff mypy" runs only those
 	@tools/setup --lint-tools

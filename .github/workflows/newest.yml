@@ -1,4 +1,4 @@
-# Finds a release of torch, transformers or TRL that breaks Tesón before a user does.
+# Finds a release of torch, transformers or another library that breaks Tesón before a user does.
 name: Newest dependencies
 on:
   schedule:
@@ -7,6 +7,11 @@ on:
 permissions:
   contents: read
 jobs:
+  # The wheel in empty environments, installed by the manual's commands.
+  wheel:
+    uses: ./.github/workflows/make.yml
+    with:
+      arguments: test-newest
   test:
     uses: ./.github/workflows/make.yml
     with:

@@ -141,3 +141,28 @@ def test_entries_are_restored_into_the_scripts_containers(state):
     state.values.restore_entries(entries, {"sums": {"loss": 2}, "new": 3})
     assert entries == {"sums": {"loss": 2}, "other": 1, "new": 3}
     assert entries["sums"] is sums
+
+
+@pytest.mark.parametrize("size", [3, 5000])
+def test_a_list_counts_as_appended_to_only_if_its_old_elements_are_unchanged(state, size):
+    losses = [number / 7 for number in range(size)]
+    holder = census_of(state, losses=losses).find(("losses",))
+    losses += ["a", "b"]
+    appended = holder.appended()
+    assert appended.tail == ["a", "b"] and holder.size() == size
+
+    appended.tail = ["c"]
+    holder.assign("", appended)
+    assert losses == [number / 7 for number in range(size)] + ["c"]
+    losses[size - 1] = 0.0
+    assert holder.appended() is None
+
+
+def test_appends_merge_by_their_tails_unless_an_item_rewrites_the_list(state):
+    appended = importlib.import_module("teson.launch.state.holders").Appended
+    predictions = importlib.import_module("teson.launch.state.merging").predictions
+    old = [0]
+    found = predictions(["sum", "last item"], old, [appended([1]), appended([2, 3]), old])
+    assert found == {"sum": appended([1, 2, 3]), "last item": appended([])}
+    found = predictions(["last change"], old, [[5, 6], appended([1])])
+    assert found == {"last change": [0, 1]}

@@ -62,6 +62,25 @@ def test_a_replacement_in_the_second_fold_keeps_files_sums_and_guarded_changes(c
     assert "is back" in text and "teson: `" not in text and "not restored" not in text, text
 
 
+@pytest.mark.forks("torch")
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_microbatches_append_to_a_long_list_in_their_order(case, replicas):
+    (case.folder / "a.py").write_text(f"""{LOOP}
+history = list(range(-5000, 0))
+def compute(number):
+    model(torch.ones(4)).sum().backward()
+    history.extend([number] * (number % 3))
+for first in job.steps(range(0, 30, 5)):
+    job.accumulate(compute, range(first, first + 5))
+    history.append("step")
+print("RESULT", len(history), history[4999:])
+""")
+    expected = plain(case, ["a.py"])
+    kill = {"sets": WAITING, "inject": ["kill:replica=0,step=3"]} if replicas > 1 else {}
+    text = launch(case, "run", ["a.py"], replicas=replicas, **kill).text()
+    assert expected in text and "teson: `" not in text, text
+
+
 def test_a_resume_on_shards_keeps_files_and_sums(case):
     command = [RESEARCH, "folds", "steers"]
     expected = plain_result(case, command)

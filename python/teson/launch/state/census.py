@@ -168,6 +168,13 @@ class Census:
         # A holder without a parent is no longer reachable.
         return [(holder, key) for holder, key in places if holder.parent and key in holder.changes]
 
+    def note_undone(self, holder: Holder) -> None:
+        """Works like `accept` for a holder that equals its record again, without reading it."""
+        if holder.parent:  # The holder's object may have left the census meanwhile.
+            holder.is_dormant = False
+            holder.changed_at = self.time
+            self._wake(holder)
+
     def release_values(self) -> None:
         """Records None for the `unrecorded` places, so that a replaced value is freed."""
         self.unrecorded = {(holder, key) for holder, key in self.unrecorded if holder.parent}

@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import contextvars
+import dataclasses
 import enum
 import functools
 import itertools
@@ -59,6 +60,13 @@ class Change(enum.Enum):
     UNUSED = enum.auto()  # The worker needs nothing.
 
 
+@dataclasses.dataclass
+class Appended:
+    """Stands for a list that consists of its holder's record and a `tail`, without a copy."""
+
+    tail: list[Any]
+
+
 class Holder:
     """An object in the census, with a shallow record of its entries.
 
@@ -92,6 +100,10 @@ class Holder:
     def differences(self) -> Entries:
         """Returns the present values of the entries that differ from the record."""
         return {WHOLE: self.value}
+
+    def appended(self) -> Appended | None:
+        """Returns the `differences` of a list that has only grown, and None for anything else."""
+        return None
 
     def members(self) -> Entries:
         """Returns the recorded entries that the census should walk into, by key."""
@@ -336,6 +348,9 @@ class Elements(Holder):
     def has_changed(self, is_thorough: bool) -> bool:
         if len(self.value) > LONG and not is_thorough and not self.changes:
             return len(self.value) != len(self._elements)
+        return self._differs()
+
+    def _differs(self) -> bool:
         if type(self.value) is not list or self.size() <= MEMBERS_MAX:
             return not are_identical(self.value, self._elements)
         # `!=` skips identical elements without touching their memory, which is many times faster.
@@ -363,6 +378,17 @@ class Elements(Holder):
             new = old[:dropped] + new
         return {WHOLE: new}
 
+    def appended(self) -> Appended | None:
+        size = self.size()
+        if type(self.value) is not list or len(self.value) <= size:
+            return None
+        tail = self.value[size:]
+        self._elements += tail  # Slicing the old elements off the list would copy them.
+        try:
+            return None if self._differs() else Appended(tail)
+        finally:
+            del self._elements[size:]
+
     def members(self) -> Entries:
         count = LONG if self.size() > MEMBERS_MAX else None
         if isinstance(self.value, set):
@@ -382,6 +408,9 @@ class Elements(Holder):
     def assign(self, key: Any, value: Any) -> None:
         if key != WHOLE:
             self.value[key] = value
+            return
+        if type(value) is Appended:
+            self.value[self.size() :] = value.tail
             return
         self.value.clear()
         fill = self.value.update if isinstance(self.value, set) else self.value.extend

@@ -15,7 +15,7 @@ from typing import Any, Callable
 import numpy
 import torch
 
-from .holders import MISSING
+from .holders import MISSING, Appended
 from .values import digest
 
 _ARRAYS = (torch.Tensor, numpy.ndarray, numpy.generic)
@@ -63,11 +63,13 @@ RULES: dict[str, Callable[[Any, Any, Any], Any]] = {
 }
 
 
-def predictions(rules: Iterable[str], old: object, by_item: list[Any]) -> dict[str, Any]:
+def predictions(rules: Iterable[str], old: Any, by_item: list[Any]) -> dict[str, Any]:
     """Returns the merged value under each of the `rules` that can handle these types.
 
     `by_item` has the value that each item has left, which is `old` itself if the item changed
     nothing."""
+    if any(type(each) is Appended for each in by_item):
+        return _list_predictions(rules, old, by_item)
     changed = [each for each in by_item if each is not old] or [old]
     found = {}
     for name in rules:
@@ -78,6 +80,20 @@ def predictions(rules: Iterable[str], old: object, by_item: list[Any]) -> dict[s
         ):
             found[name] = functools.reduce(functools.partial(RULES[name], old), values)
     return found
+
+
+def _list_predictions(rules: Iterable[str], old: list[Any], by_item: list[Any]) -> dict[str, Any]:
+    """If all items have only appended, the rules see only the tails, and the list is not copied."""
+    if not all(each is old or type(each) is Appended for each in by_item):
+        return predictions(rules, old, [in_full(old, each) for each in by_item])
+    empty: list[Any] = []
+    tails = [empty if each is old else each.tail for each in by_item]
+    return {name: Appended(tail) for name, tail in predictions(rules, empty, tails).items()}
+
+
+def in_full(old: Any, value: Any) -> Any:
+    """Returns the list for which an Appended stands, and any other value as it is."""
+    return old + value.tail if type(value) is Appended else value
 
 
 def are_close(left: Any, right: Any) -> bool:

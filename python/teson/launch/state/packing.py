@@ -31,6 +31,7 @@ from .holders import (
     MISSING,
     ORDER,
     WHOLE,
+    Appended,
     Array,
     Attributes,
     Cursor,
@@ -112,7 +113,7 @@ class Packer:
         except NotData as error:
             self.objects[place] = error.is_harmless
         except RecursionError:  # The value contains itself, or is too deep.
-            self.objects[place] = NotData(value).is_harmless
+            self.objects[place] = type(value) is not Appended and NotData(value).is_harmless
         self._bytes_left = bytes_left  # A value that is not sent costs nothing.
 
     def _entry(self, holder: Holder, key: Hashable, value: Any) -> Packed:
@@ -126,6 +127,8 @@ class Packer:
         self._hides_secrets = len(holder.path()) > 1 or holder.is_namespace
 
         # If a list has only grown, only the new elements are sent.
+        if type(value) is Appended:
+            return "appended", None, self._pack(value.tail, is_temporary=True)
         old = holder.get(key)
         is_longer = type(holder) is Elements and key == WHOLE and len(value) > len(old)
         if is_longer and all(map(operator.is_, old, value)):
@@ -221,9 +224,15 @@ class Unpacker:
         """Returns the value that a Packer has packed for this holder.
 
         Raises KeyError if the value refers to an object that this worker lacks."""
-        if type(packed) is tuple and packed[0] == "appended":
-            return holder.get(WHOLE) + self._unpack(packed[2])
-        return self._unpack(packed)
+        value = self.change(holder, packed)
+        return holder.get(WHOLE) + value.tail if type(value) is Appended else value
+
+    def change(self, holder: Holder, packed: Packed) -> Any:
+        """Works like `entry`, but returns an Appended for a list that has grown."""
+        if type(packed) is not tuple or packed[0] != "appended":
+            return self._unpack(packed)
+        tail = self._unpack(packed[2])
+        return Appended(tail) if type(holder.value) is list else holder.get(WHOLE) + tail
 
     def _unpack(self, packed: Packed) -> Any:
         if type(packed) is not tuple:

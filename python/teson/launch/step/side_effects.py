@@ -43,6 +43,7 @@ from teson.launch.state.holders import (
     MISSING,
     ORDER,
     WHOLE,
+    Appended,
     Array,
     Change,
     Cursor,
@@ -53,7 +54,7 @@ from teson.launch.state.holders import (
     is_declared,
 )
 from teson.launch.state.isolation import Backup, Changes
-from teson.launch.state.merging import RULES, are_close, predictions
+from teson.launch.state.merging import RULES, are_close, in_full, predictions
 from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import change_marker, is_data
@@ -98,6 +99,7 @@ class SideEffects:
     kind: RoundKind
     call: str
     items: list[Any]
+    is_continued: bool = False  # whether an earlier round has had the same call's first items
 
     def __post_init__(self) -> None:
         self.count = len(self.items)
@@ -185,7 +187,10 @@ class SideEffects:
 
     def _take_back(self, changed: list[Holder]) -> list[Effect]:
         """Undoes an item's changes and returns them, except for those that must stay."""
-        values = differences_in(changed)
+        values: Values = {}
+        for holder in changed:
+            appended = holder.appended()
+            values |= {(holder, WHOLE): appended} if appended else differences_in([holder])
         bytes_max = _ONCE_BYTES_MAX if self.kind == RoundKind.once else _ITEM_BYTES_MAX
         packer = Packer(self.census, bytes_max)
         for place, value in values.items():
@@ -207,7 +212,8 @@ class SideEffects:
         orders: Values = {(each, ORDER): list(each.read()) for each in tables}
         if self._is_alone:
             self._latest |= orders
-        assign_all(recorded_at(self._latest))
+        grown = [place for place, new in self._latest.items() if type(new) is Appended]
+        assign_all(recorded_at(self._latest) | dict.fromkeys(grown, Appended([])))
         setups = []
         for place in staying:
             is_harmless = packer.objects.get(place) and type(place[0]) is not Cursor
@@ -220,7 +226,12 @@ class SideEffects:
             if self.findings.has_threads:  # A callback's data still travels with its event.
                 problem = "may not reach the others, since a thread of the script may be using it"
             self._warn(unshared, f"changed on one worker only, and {problem}")
-        self.census.accept(changed, bool(self._is_thorough))
+        undone = {holder for holder, _ in grown}
+        self.census.accept(
+            [each for each in changed if each not in undone], bool(self._is_thorough)
+        )
+        for holder, _ in grown:
+            self.census.note_undone(holder)
         for holder, key in setups:
             holder.changes[key] = Change.UNUSED
         return effects
@@ -322,7 +333,7 @@ class SideEffects:
                         dropped.append(holder.name(key))
                         self._dropped.append((holder, key))
                     else:
-                        new = unpacker.entry(holder, packed)
+                        new = unpacker.change(holder, packed)
                         if self.findings.rules.get(self._labels[holder, key]) == ["sum"]:
                             # Add only the increment, since the main process may reset its sum.
                             with contextlib.suppress(TypeError):
@@ -363,6 +374,7 @@ class SideEffects:
         rules.update({label: ["sum"] for place, label in labels.items() if _is_trl_sum(*place)})
         doubtful = [place for place in labels if not _is_trl_sum(*place)]
         is_due = self.workers.step >= self.findings.next_trials.get(self.kind.name, 0)
+        is_due &= not self.is_continued
         for label in labels.values():
             is_due |= label not in rules
             rules.setdefault(label, list(RULES))
@@ -516,6 +528,10 @@ def _scalar(value: object) -> Any:
 
 
 def _agree(place: Place, left: Any, right: Any) -> bool:
+    if type(left) is type(right) is Appended:
+        return are_close(left.tail, right.tail)
+    left = in_full(_old(place), left)
+    right = in_full(_old(place), right)
     container = place[0].value
     if isinstance(container, set):
         return set(left) == set(right)

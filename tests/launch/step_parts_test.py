@@ -65,6 +65,12 @@ def test_an_enumerated_iterator_with_a_length_has_a_known_last_step(loop_from, r
     assert [runner.script.position.iterations_left() for _ in loop] == [3, 2, 1, 0]
 
 
+@pytest.mark.parametrize("kind", [list, tuple, lambda values: values])
+def test_an_enumerated_sequence_has_a_known_last_step(loop_from, runner, kind):
+    loop = loop_from(enumerate(kind(range(5))), 1)
+    assert [runner.script.position.iterations_left() for _ in loop] == [3, 2, 1, 0]
+
+
 def test_a_step_without_experts_reports_no_routing(launch_module, runner, torch, monkeypatch):
     step = launch_module("step.training_step").TrainingStep
     take_gradient = step.take_gradient

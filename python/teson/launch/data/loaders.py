@@ -40,6 +40,18 @@ def journal_of(loader: DataLoader[object]) -> LoaderJournal | None:
     return journal if journal and journal.loader() is loader else None
 
 
+def _without_collator(tape: StateDict) -> StateDict:
+    """Leaves the collator's settings out of the saved tape of a Trainer's loader.
+
+    The restart has restored them already. The tape may also be that of an earlier restart, which
+    skipped fewer batches, so that its calls are not this worker's."""
+    entries = {}
+    for call, (drawn, state) in tape["entries"].items():
+        others = {path: each for path, each in state.items() if not path.startswith("collate_fn")}
+        entries[call] = drawn, others
+    return tape | {"entries": entries}
+
+
 class _PassRecord(NamedTuple):
     """What a journal saves of a pass. Unlike the pass, it keeps no loader workers alive."""
 
@@ -191,6 +203,8 @@ class LoaderJournal:
         if goal:
             self.starter.first_random = goal["first_random"]
             recorded = goal["passes"].get(self._count)
+        if recorded and self._is_seekable():
+            recorded = recorded | {"tape": _without_collator(recorded["tape"])}
         opened = self._open(self._count, recorded)
         opened.notes.setdefault("place", place)
         return opened

@@ -412,22 +412,7 @@ def hash_text(text: str) -> int:
 def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
     """Hashes a value, and only the class of what is not data. Tensors go to `tensors`, if given."""
     found: list[torch.Tensor] = []
-
-    def describe(leaf: object) -> Any:
-        if isinstance(leaf, torch.Tensor) and tensors is not None:
-            found.append(leaf)
-            return leaf.shape
-        if isinstance(leaf, torch.Tensor):
-            elements = dense(leaf).cpu()
-            return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
-        if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
-            return leaf.shape, _hash_function()(leaf.tobytes(), leaf.nbytes)
-        if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):
-            return (
-                type(leaf).__name__ if isinstance(leaf, type) else map_leaves(describe, vars(leaf))
-            )
-        return leaf if isinstance(leaf, (numpy.generic, range, slice)) else type(leaf).__name__
-
+    describe = functools.partial(_describe, None if tensors is None else found)
     try:
         text = repr(map_leaves(describe, value))
     except RecursionError:  # It contains itself, as a tree does whose nodes know their parents.
@@ -435,6 +420,23 @@ def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
     if tensors is not None:
         tensors += found
     return hash_text(text)
+
+
+def _describe(found: list[torch.Tensor] | None, leaf: object) -> Any:
+    """Returns what `digest` hashes of a leaf. A recursive closure would keep `found` alive."""
+    if isinstance(leaf, torch.Tensor) and found is not None:
+        found.append(leaf)
+        return leaf.shape
+    if isinstance(leaf, torch.Tensor):
+        elements = dense(leaf).cpu()
+        return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
+    if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
+        return leaf.shape, _hash_function()(leaf.tobytes(), leaf.nbytes)
+    if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):
+        if isinstance(leaf, type):
+            return type(leaf).__name__
+        return map_leaves(functools.partial(_describe, found), vars(leaf))
+    return leaf if isinstance(leaf, (numpy.generic, range, slice)) else type(leaf).__name__
 
 
 def change_marker(value: object, held: list[torch.Tensor]) -> object:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import operator
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
@@ -16,12 +17,14 @@ from teson.launch.state.registry import GENERATORS, StateRegistry, load_state, s
 from teson.launch.state.values import digest
 
 from .loop_scope import LoopScope
-from .rounds import RoundKind
+from .rounds import Round
 from .surroundings import Surroundings
 
 T = TypeVar("T")
 _RANDOM_STATES_MAX = 32
+_CONTINUED = 3  # This kind follows those of RoundKind.
 _FIXED = (range, list, tuple)  # These can be sliced, and draw no random numbers.
+_FIXED_ITERATORS: tuple[type, ...] = (type(iter(range(0))), type(iter([])), type(iter(())))
 
 
 @dataclasses.dataclass
@@ -43,7 +46,7 @@ class LoopFrame:
     def __post_init__(self) -> None:
         self.counts = dict(collections.Counter(kind for kind, _ in self.rounds))
 
-    def log(self, kind: RoundKind, values: list[bytes]) -> None:
+    def log(self, kind: int, values: list[bytes]) -> None:
         """Records a round's results, which a restarted worker replays instead of computing."""
         self.rounds.append((int(kind), values))
         self.counts[int(kind)] = self.counts.get(kind, 0) + 1
@@ -100,7 +103,7 @@ class LoopPosition:
         self.frames = [LoopFrame()]
         self.target: list[LoopFrame] | None = None
 
-    def replay(self, kind: RoundKind, call: str) -> list[bytes]:
+    def replay(self, kind: int, call: str) -> list[bytes]:
         """Returns the logged values of the next round. Raises Refusal if that is of another
         kind."""
         assert self.target is not None
@@ -194,6 +197,11 @@ class LoopPosition:
             raise took_another_path("a loop has ended before the saved iteration")
 
 
+def logged_kind(round_: Round) -> int:
+    """A continued round has a kind of its own, so that it does not shift later rounds' seeds."""
+    return _CONTINUED if round_.is_continued else round_.kind
+
+
 def took_another_path(how: str) -> Refusal:
     """Returns the error for a restart that cannot find its way to the saved position."""
     return Refusal(
@@ -203,7 +211,10 @@ def took_another_path(how: str) -> Refusal:
 
 
 def _length(iterable: Any) -> int | None:
+    source = without_count(iterable)
+    if type(source) in _FIXED_ITERATORS:
+        return operator.length_hint(source)
     try:
-        return len(without_count(iterable))
+        return len(source)
     except (TypeError, NotImplementedError):  # A DataLoader of a stream has __len__, too.
         return None

@@ -215,7 +215,7 @@ class Quorum(Workers):
     def first_version(self) -> int:
         has_begun = self.replayed_step or notes.path_of("workers", per_session=False).exists()
         # The note is named after version 1, which stored True in the note.
-        return notes.agree("rounds_embeddings", lambda: 0 if has_begun else Version.PLACED_SEEDS)
+        return notes.agree("rounds_embeddings", lambda: 0 if has_begun else Version.LATEST)
 
     def first_count(self) -> int:
         count = int(os.environ.get("TESON_CHECK") or self.count)

@@ -39,10 +39,12 @@ class RoundKind(enum.IntEnum):
 
 
 class Version:
-    """Versions of the numerics. A run keeps its first version, which is 0 for release 0.4."""
+    """Versions of the numerics and rounds. A run keeps its first, which is 0 for release 0.4."""
 
     ROUNDED_EMBEDDINGS = 1  # A Trainer's `fsdp` or `deepspeed` brings bf16 activations.
     PLACED_SEEDS = 2  # A Trainer's batch is seeded by its loader pass and its index in the pass.
+    SHORT_EVALUATION_ROUNDS = 3  # An evaluation's window of batches takes several rounds.
+    LATEST = SHORT_EVALUATION_ROUNDS
 
 
 class GradientListener(Protocol):
@@ -88,6 +90,7 @@ class Round:
     # Computes an item twice, and returns the parameters whose gradients differ.
     repeat: Callable[[Item], list[str]] | None = None
     runs_script: bool = True  # False for a round that only broadcasts a value
+    is_continued: bool = False  # whether an earlier round has had the same call's first items
 
     def item_digests(self) -> list[int]:
         """Returns what the workers compare to know that they have the same items."""
@@ -140,7 +143,7 @@ class Workers:
 
     def first_version(self) -> int:
         """Returns the Version with which the run began. Call this before `first_count`."""
-        return Version.PLACED_SEEDS
+        return Version.LATEST
 
     def first_count(self) -> int:
         """Returns how many workers the run had when it first started, or 1 under `--lanes`."""

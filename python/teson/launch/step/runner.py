@@ -165,20 +165,25 @@ class StepRunner:
         """Names a round in messages. A script with a Trainer has no `job` call to name."""
         return "the Trainer" if self.registry.of_type(UncomparedState) else str(claims["call"])
 
-    def run_round(self, kind: RoundKind, function: Callable[[int], T], items: list[Any]) -> list[T]:
-        """Runs a round without gradients, and returns the items' values."""
+    def run_round(
+        self, kind: RoundKind, function: Callable[[int], T], items: list[Any], first: int = 0
+    ) -> list[T]:
+        """Runs a round without gradients, and returns the items' values.
+
+        A call may take its items in several rounds. `first` counts those of its earlier rounds,
+        and the items get the seeds that they would get in a single round."""
         if self.is_local or not items:
             return [function(index) for index in range(len(items))]
         claims = _claims(kind)
         call = self._describe(claims)
         isolation = ItemIsolation(self.registry.index(), call, may_write=kind == RoundKind.once)
-        effects = self.script.surroundings.side_effects(kind, claims["call"], items)
+        effects = self.script.surroundings.side_effects(kind, claims["call"], items, first > 0)
         frame = self.script.position.frames[-1]
-        key = kind.name, frame.index, frame.counts.get(kind, 0)
+        key = kind.name, frame.index, frame.counts.get(kind, 0) - (first > 0)
 
         def run_item(item: Item) -> bytes:
             with effects.item(item.number) as report:
-                with self.locally(key, item.number), isolation.item() as changes:
+                with self.locally(key, first + item.number), isolation.item() as changes:
                     value = None
                     with effects.calling():
                         value = function(item.number)
@@ -190,7 +195,7 @@ class StepRunner:
             return self.workers.of_shards(found)
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
-        serialized = self.script.run(Round(kind, claims, items, compute))
+        serialized = self.script.run(Round(kind, claims, items, compute, is_continued=first > 0))
         values, by_item = zip(*(from_bytes(each, self.workers.device) for each in serialized))
         effects.finish(list(by_item), None if self.script.position.target else observe)
         isolation.merge(list(by_item))

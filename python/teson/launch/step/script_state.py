@@ -10,11 +10,11 @@ from teson.launch.data import accelerators
 from teson.launch.runtime import private_copies, process, randomness
 from teson.launch.state.comparison import ComparedState
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import Digests, TensorNames, ValueReader, digest
+from teson.launch.state.values import Digests, TensorNames, ValueReader, as_data, digest, is_data
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .loop_scope import LoopScope
-from .position import LoopFrame, LoopPosition, took_another_path
+from .position import LoopFrame, LoopPosition, logged_kind, took_another_path
 from .rounds import Round, RoundKind, Version, Workers
 from .surroundings import Surroundings
 
@@ -43,10 +43,12 @@ class ScriptState:
         # `first_workers` is the number of workers with which the run began. A run of release 0.2
         # has 0, and keeps its batch size and its guards, which are true on every worker.
         self.first_workers = 1
-        self.version = Version.PLACED_SEEDS
+        self.version = Version.LATEST
         self._rounds = self._broadcasts = 0
         self._saved: ValueReader | None = None
         self._value: Any = None  # the value that the innermost loop has last yielded
+        # A loader may have made this batch of `_value` in the previous iteration.
+        self.read_ahead: object = None
         self._compared: ComparedState | None = None  # This field is set only during a step.
         # The next two fields describe the state at the end of the last loop. Afterwards a script
         # may merge, convert or free its model.
@@ -97,6 +99,10 @@ class ScriptState:
         self.join()
         return self._saved and self._saved.load(self._saved.skeleton["kept"].get(name))
 
+    def saved_read_ahead(self) -> Any:
+        """Returns the `read_ahead` batch of the state that this worker will load, or None."""
+        return self._saved and self._saved.load(self._saved.skeleton.get("read_ahead"))
+
     def retire(self, name: str, as_name: str) -> None:
         """Calls StateRegistry.retire, and loads the module if this worker skipped its training."""
         self._registry.retire(name, as_name)
@@ -108,7 +114,7 @@ class ScriptState:
         """Runs a round and returns its results. A fast-forwarding worker reads logged results."""
         self.join()
         if self._saved:
-            values = self.position.replay(round_.kind, str(round_.claims["call"]))
+            values = self.position.replay(logged_kind(round_), str(round_.claims["call"]))
         else:
             if round_.kind == RoundKind.accumulate:
                 index = self._registry.index_of_round()
@@ -117,7 +123,7 @@ class ScriptState:
             values = self._workers.run(round_)
             self._rounds = self._rounds + 1
             self._compared = None
-        self.position.frames[-1].log(round_.kind, values)
+        self.position.frames[-1].log(logged_kind(round_), values)
         frame = self.position.frames[0]
         if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
             self._has_warned_of_log = True
@@ -197,7 +203,7 @@ class ScriptState:
         """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md)."""
         kept = self._registry.save()
         results = process.current and process.current.results
-        return {
+        state: dict[str, Any] = {
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
             "workers": self.first_workers,
@@ -215,6 +221,10 @@ class ScriptState:
             "surroundings": self.surroundings.save(),
             "retired": {name: each.save() for name, each in self._registry.retired().items()},
         }
+        # A restart cannot make the batch again if its data set or collator has changed since.
+        if state["surroundings"]["batch_makers"]["changing"] and is_data(self.read_ahead):
+            state["read_ahead"] = as_data(self.read_ahead)
+        return state
 
     def digests(self, all_tensors: bool) -> Digests:
         """Returns digests of all kept tensors, or of the tensors that are due in this step."""

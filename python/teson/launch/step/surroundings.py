@@ -38,6 +38,7 @@ class Surroundings:
         self._workers = workers
         self._registry = registry
         self._scopes: list[LoopScope] = []  # the scopes of the running loops that have variables
+        self._holds = 0
         self._next_look = 0.0
         self._goal: StateDict = {}  # the result of `save` that this worker is replaying towards
         self.sources = DataSources(registry, progress)
@@ -80,8 +81,18 @@ class Surroundings:
 
     def release(self) -> None:
         """Closes the census outside loops, so that the script can free a model."""
-        if not self._scopes:
+        if not (self._scopes or self._holds):
             self.census.close()
+
+    @contextmanager
+    def holding(self) -> Iterator[None]:
+        """Keeps the census open for a series of rounds, each of which would take it anew."""
+        self._holds += 1
+        try:
+            yield
+        finally:
+            self._holds -= 1
+            self.release()
 
     def save_exit(self, scope: LoopScope) -> Any:
         """Returns what the code after a finished loop needs on a worker that skips the loop."""

@@ -209,11 +209,19 @@ def seed_batches(
 class EvaluationWindows(_Wrapper):
     """An evaluation's loader, read ahead so that several workers can share a window of batches."""
 
-    # The size is the same for any number of workers, since an item's seed follows from its index.
-    _SIZE = 128
+    _SPAN = 128  # A batch's seed follows from its span of so many batches, and its index there.
+    _BATCHES_PER_WORKER = 4
 
     def __init__(self, loader: Any) -> None:
         super().__init__(loader)
+        runner = current.runner()
+        # A restart replays the rounds, so their size must not follow the present workers.
+        self._size = self._BATCHES_PER_WORKER * max(
+            runner.script.first_workers, runner.workers.lanes
+        )
+        if runner.script.version < Version.SHORT_EVALUATION_ROUNDS:
+            self._size = self._SPAN
+        self.first = 0  # the index of the window's first batch in its span
         self.window: list[tuple[Any, bool]] = []  # each batch, and whether it is the last
         self.results: list[Any] = []  # the results of the window's remaining batches
 
@@ -223,10 +231,11 @@ class EvaluationWindows(_Wrapper):
             self._wrapped.end_of_dataloader = is_last
 
     def __iter__(self) -> Iterator[Any]:
+        self.first = 0
         for batch in self._wrapped:
             is_last = getattr(self._wrapped, "end_of_dataloader", False)
             self.window.append((batch, is_last))
-            if is_last or len(self.window) == self._SIZE:
+            if is_last or len(self.window) == min(self._size, self._SPAN - self.first):
                 yield from self._drain()
         yield from self._drain()
 
@@ -234,4 +243,5 @@ class EvaluationWindows(_Wrapper):
         for batch, is_last in self.window:
             self.set_last(is_last)
             yield batch
+        self.first = (self.first + len(self.window)) % self._SPAN
         self.window = []

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import collections
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from typing import Any, NamedTuple
 
 import torch
@@ -20,7 +20,7 @@ from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
 from teson.launch.state.model_index import tensors_of
 from teson.launch.state.registry import UncomparedState, load_changed
-from teson.launch.state.values import as_data, restore_entries
+from teson.launch.state.values import as_data, digest, restore_entries
 from teson.launch.state.variables import Variable, walk
 from teson.launch.step.loop_scope import LoopScope
 
@@ -64,6 +64,8 @@ class TrainerRun(UncomparedState):
         self.epoch_random: randomness.State = ()
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
         self._dataset: SeededDataset | None = None
+        self._steps_in_epoch = 0
+        self._epoch_settled_at = 0  # the census's time once it has seen the epoch's first changes
         self.lookahead: Lookahead | None = None
         self.microbatches: list[Any] = []
         self.counters: list[dict[str, int]] = []  # the values of TRL's counters for each microbatch
@@ -167,15 +169,29 @@ class TrainerRun(UncomparedState):
             randomness.set_state(self.saved["epoch_random"])
 
         self.epoch = epoch
+        self._steps_in_epoch = 0
         self.epoch_random = randomness.get_state()
         self._epoch_sources = self.saved.get("sources") if self.saved else sources.save([])
         return loader
 
     def begin_step(self, microbatches: list[Any]) -> None:
         """Enters the next iteration of the job's loop, where state may be saved or loaded."""
+        script = current.runner().script
         self.microbatches = microbatches
         self.losses.clear()
+        self._steps_in_epoch += 1
+        if self._steps_in_epoch == 2:
+            self._epoch_settled_at = script.surroundings.census.time
+
+        # Accelerate reads one batch ahead, before callbacks can change the data for this step.
+        first = microbatches[0]
+        saved = self.saved and script.saved_read_ahead()
+        if saved and isinstance(first, MutableMapping) and digest(first) != digest(saved):
+            first.clear()
+            first.update(saved)
+        script.read_ahead = first if isinstance(first, MutableMapping) else None
         next(self.steps)
+        script.read_ahead = None
 
     def note_model_size(self) -> None:
         """Resets `flops_per_token` after a step's round, if the model's size has changed."""
@@ -210,6 +226,25 @@ class TrainerRun(UncomparedState):
 
     def prepare_save(self) -> None:
         self._trainer.callback_handler.unchanged_data.drop_changed()
+        self._warn_of_unseen_changes()
+
+    def _warn_of_unseen_changes(self) -> None:
+        """Warns of a data set or collator that has changed since the loader's workers copied it."""
+        args = self._trainer.args
+        has_workers = args.dataloader_num_workers and not args.dataloader_persistent_workers
+        if not has_workers or self._dataset is None or self._steps_in_epoch < 2:
+            return
+        runner = current.runner()
+        holders = runner.script.surroundings.census.holders
+        for part in (self._dataset._teson_parts()[0], self._trainer.data_collator):
+            holder = holders.get(id(part))
+            if holder and holder.has_attributes and holder.changed_at > self._epoch_settled_at:
+                runner.workers.warn_once(
+                    list(map(holder.name, holder.changes)),
+                    "has changed within an epoch. The loader's worker processes see that only in "
+                    "the next epoch, but after a restart at once, so this checkpoint may not "
+                    "resume. Set dataloader_num_workers=0, or make the change between epochs",
+                )
 
     def state_dict(self) -> StateDict:
         handler = self._trainer.callback_handler

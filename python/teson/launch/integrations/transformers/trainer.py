@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import functools
 from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
 from typing import Any, Callable
 
 import torch
@@ -203,9 +204,11 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         return batches
 
     def _teson_divide(
-        self, kind: RoundKind, function: Callable[[int], Any], items: list[Any]
+        self, kind: RoundKind, function: Callable[[int], Any], items: list[Any], first: int = 0
     ) -> list[Any]:
-        """Runs a round whose items may change the trainer. `function` takes an item's index."""
+        """Runs a round whose items may change the trainer. `function` takes an item's index.
+
+        StepRunner.run_round explains `first`."""
         runner = current.runner()
         run = self._teson
         if runner.is_local:
@@ -228,7 +231,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             results = runner.step(recorded, items, overlap=True, steps_left=left)
         else:
             runner.registry.evaluating = [("trainer", self)]
-            results = runner.run_round(kind, recorded, items)
+            results = runner.run_round(kind, recorded, items, first)
             runner.registry.evaluating = []
         for result in results:
             for call in result["changes"]:
@@ -256,7 +259,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         # `predict` calls the function instead, to shrink the logits before they are sent.
         self.preprocess_logits_for_metrics = None
         try:
-            return super().evaluation_loop(run.windows, *others, **keywords)
+            with nullcontext() if runner.is_local else runner.script.surroundings.holding():
+                return super().evaluation_loop(run.windows, *others, **keywords)
         finally:
             self.preprocess_logits_for_metrics = run.preprocess
             run.windows, run.preprocess = outer
@@ -281,9 +285,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         if not windows.results:
             # The census runs during the round, and must find the trainer as the script made it.
             self.preprocess_logits_for_metrics = run.preprocess
-            windows.results = self._teson_divide(
-                RoundKind.map, predict, [batch for batch, _ in windows.window]
-            )
+            batches = [batch for batch, _ in windows.window]
+            windows.results = self._teson_divide(RoundKind.map, predict, batches, windows.first)
             self.preprocess_logits_for_metrics = None
             windows.set_last(windows.window[0][1])
         return windows.results.pop(0)

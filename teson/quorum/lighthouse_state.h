@@ -17,6 +17,7 @@
 #include "teson/quorum/record.h"
 #include "teson/quorum/rules.h"
 #include "teson/quorum/script_watch.h"
+#include "teson/quorum/standstill_watch.h"
 
 namespace teson::quorum {
 
@@ -215,6 +216,7 @@ class LighthouseState {
   std::int64_t trouble_step_ = -1;  ///< base step of those rounds
   Patience patience_;
   ScriptWatch script_watch_{rules_.bounds};
+  StandstillWatch standstill_watch_;
   Instant ticked_at_{};
   std::vector<Output> outputs_;
 };

@@ -589,6 +589,28 @@ TEST_F(LighthouseStateTest, the_long_wait_covers_a_hundred_usual_steps) {
   EXPECT_EQ(stall({{link, Phase::checkpointing}}, hours(1), 3), 120 * 20);
 }
 
+TEST_F(LighthouseStateTest, members_that_keep_waiting_for_each_other_get_twice_as_long_each_time) {
+  using std::chrono::seconds;
+  make(2);
+  const std::map<Link, Phase> all_wait = {{join(1, 0), Phase::waiting_for_peers},
+                                          {join(2, 1), Phase::waiting_for_peers}};
+  const auto count = [this](EventKind kind) {
+    return std::ranges::count(events_, kind, &Event::kind);
+  };
+  const auto epochs_before = count(EventKind::started);
+  stall(all_wait, seconds(3));
+  EXPECT_EQ(count(EventKind::started), epochs_before + 1);
+  EXPECT_EQ(count(EventKind::trouble), 0) << "a single lost message is not worth a warning";
+  stall(all_wait, seconds(40));  // The epochs end after 2 + 4 + 8 + 16 s.
+  EXPECT_EQ(count(EventKind::started), epochs_before + 4);
+  ASSERT_EQ(count(EventKind::trouble), 3);
+  EXPECT_THAT(std::ranges::find(events_, EventKind::trouble, &Event::kind)->text,
+              HasSubstr("in step 1, for 4 s without progress. They reconnect, and then get 8 s"));
+  stall(all_wait, seconds(3), /*step=*/1);
+  EXPECT_EQ(count(EventKind::started), epochs_before + 5) << "the next step begins with 2 s";
+  EXPECT_TRUE(expulsions().empty());
+}
+
 TEST_F(LighthouseStateTest, a_learner_cannot_stand_in) {
   make(2);
   const Link a = join(1, 0);

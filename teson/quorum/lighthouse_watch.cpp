@@ -146,11 +146,9 @@ void LighthouseState::watch_progress() {
     push(*late);
   }
   if (suspects.empty()) {
-    // Nobody computes and nobody moves: a message was lost between them. A new epoch builds new
-    // connections.
-    const bool all = std::all_of(waiting.begin(), waiting.end(),
-                                 [&](std::uint64_t i) { return stands_still(i, 1); });
-    if (all && !waiting.empty()) want_round("all members wait for each other");
+    const auto [ends_epoch, warning] = standstill_watch_.look(members, patience_, now_);
+    if (warning) push(*warning);
+    if (ends_epoch) want_round("all members wait for each other");
     return;
   }
   // With several suspects each could be waiting for another in a way it does not say: so more

@@ -27,7 +27,9 @@ struct SmallModel {
   bool shares_memory = false;  ///< see host_backend
 };
 
-inline std::unique_ptr<Engine> engine_of(const SmallModel& small) {
+/// Without a `backend`, it runs in host memory.
+inline std::unique_ptr<Engine> engine_of(const SmallModel& small,
+                                         std::unique_ptr<Backend> backend = nullptr) {
   struct FunctionPass final : Pass {
     explicit FunctionPass(SmallModel of) : model(std::move(of)) {}
     PassTraits traits() const override { return {.gathers = model.gathers}; }
@@ -37,7 +39,7 @@ inline std::unique_ptr<Engine> engine_of(const SmallModel& small) {
   return std::make_unique<Engine>(
       std::make_shared<Model>(small.parameters, Model::Dtypes(), small.draw),
       std::make_unique<FunctionPass>(small),
-      host_backend("small", serial_kernels(), small.shares_memory));
+      backend ? std::move(backend) : host_backend("small", serial_kernels(), small.shares_memory));
 }
 
 inline const float* floats_of(std::span<const std::byte> weights) {

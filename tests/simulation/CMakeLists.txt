@@ -1,6 +1,6 @@
 # Whole jobs in simulations, a seed each: some in every test run, many fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
-add_executable(teson_simulated_jobs simulated_jobs.cpp coincidences.cpp controllers.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
+add_executable(teson_simulated_jobs simulated_jobs.cpp blocking_fabric.cpp coincidences.cpp controllers.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
   slowness.cpp small_config.cpp small_engine.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)

@@ -54,6 +54,14 @@ void Coincidences::delay_latecomer() const {
   wait_until([&] { return !holds_latecomer_ || self != *job_.workers_.begin(); });
 }
 
+// A strike during training makes the survivors connect again, which the next one can then hit.
+void Coincidences::wait_for_fabric() const {
+  if (job_.random_.below(2) == 0)
+    return sleep_for(sim::draw(job_.random_, job_.slow_.fabric->call_max()));
+  const int passes = job_.passes_ - job_.trials_;
+  wait_until([&] { return job_.end_ || job_.passes_ - job_.trials_ > passes; });
+}
+
 void Coincidences::stage() {
   job_.keep_going();
   if (kind_ == Kind::late_survivor) {

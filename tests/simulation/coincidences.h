@@ -19,6 +19,8 @@ class Coincidences {
   void delay_latecomer() const;
   /// Whether random strikes begin with the death of a donor.
   bool strikes_donor() const;
+  /// Before a random strike: until a moment of a blocking connection, or until training goes on.
+  void wait_for_fabric() const;
 
  private:
   void kill_members_as_latecomer_joins();

@@ -68,7 +68,8 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
     if (is_scripted) script_.emplace(random_, config_, hosts_, /*is_brief=*/true);
     return;
   }
-  is_large_ ? enlarge(replicas) : plan_audits(seed);
+  if (!is_large_ && BlockingFabric::is_in(seed)) slow_.fabric.emplace(seed);
+  if (!slow_.fabric) is_large_ ? enlarge(replicas) : plan_audits(seed);
   if (!is_large_ && !miscomputing_) slow_.draw_step(seed);
   // wait_for_verdict neither starts another session nor is made for long times.
   if (is_scripted) script_.emplace(random_, config_, hosts_, miscomputing_.has_value());
@@ -122,6 +123,10 @@ void JobScenario::run() {
   if (slow_.step || spins || (script_ && script_->pause_seems_a_hang())) {
     expected_.all_work = false;
     expected_.failures.reset();
+  }
+  if (slow_.fabric) {
+    for (std::string& text : slow_.fabric->check(config_, expected_, strikes_ + resizes_ > 0))
+      fault(std::move(text));
   }
   for (std::string& text : script_ ? check_script_run(config_, *end_, expected_, *script_)
                                    : check_run(config_, *end_, expected_))
@@ -198,7 +203,8 @@ void JobScenario::run_worker() {
           slow_.delay(steps, lane);
           compute(steps);
         },
-        [this](std::uint64_t steps) { return miscomputes(steps); });
+        [this](std::uint64_t steps) { return miscomputes(steps); },
+        slow_.fabric ? slow_.fabric->backend() : nullptr);
   };
   Duration& work = work_[scheduler_.process().number];
   exit_at_once(worker::run_rank(make_engine, &disk_, [&work] { return work; }));
@@ -219,7 +225,8 @@ void JobScenario::run_script_worker() {
     compute(1);
   };
   script_->run(rank, {self, work, [this](std::uint64_t steps) { return miscomputes(steps); },
-                      [this] { passed_.notify_all(); }, work_[self]});
+                      [this] { passed_.notify_all(); }, work_[self],
+                      slow_.fabric ? &*slow_.fabric : nullptr});
 }
 
 void JobScenario::run_agent() {

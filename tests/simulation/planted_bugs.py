@@ -49,6 +49,17 @@ BUGS = {
         ("teson/train/recovery/catch_up_schedule.cpp", "if (slices_[slice].donor == donor) forget(slice);", "")],
     "each rank of a group resumes with the moments of the first": [
         ("teson/train/recovery/replica_checkpoint.cpp", "checkpoint.read(array_names[i], first", "checkpoint.read(array_names[i], i > 0 ? 0 : first")],
+    # Calls of NCCL that block.
+    "connect: a blocked call shows no progress": [
+        ("teson/train/gpu/nccl_transport.cpp", "        options_.on_progress();\n", "")],
+    "connect: a blocked call is waited for when its epoch ends": [
+        ("teson/train/gpu/nccl_transport.cpp", "wait_for(return_usual)", "wait_for(std::chrono::hours(2))")],
+    "connect: a communicator is aborted under a blocked call": [
+        ("teson/train/gpu/nccl_transport.cpp", "    link.thread.abandon(", "    link.comm = *comm;\n    link.thread.abandon(")],
+    "connect: the communicator of an abandoned call is kept": [
+        ("teson/train/gpu/nccl_transport.cpp", "if (*comm != nullptr) (void)api.comm_abort(*comm);", "")],
+    "connect: a leader shows no progress for its replica's other ranks": [
+        ("teson/train/recovery/open_column.cpp", "    progress.report();\n", "")],
     # The all-reduce beside the backward pass.
     "a tile is released before its gradient is final": [
         ("teson/train/step/overlapped_wave.cpp", "cuts[released_ + 1] >= final_from_", "cuts[released_] >= final_from_")],

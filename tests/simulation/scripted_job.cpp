@@ -85,6 +85,7 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
   };
   host.miscomputes = worker.miscomputes;
   host.lost = lost_;
+  host.fabric = worker.fabric;
   host.pause = [this] { pause(); };
   host.reached = [&](ScriptHost::Moment moment) {
     Visits& visits = visits_.at(static_cast<std::size_t>(moment));

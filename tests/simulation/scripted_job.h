@@ -39,6 +39,7 @@ class ScriptedJob {
     std::function<bool(std::uint64_t steps)> miscomputes;
     std::function<void()> on_moment;
     Duration& cpu_time;
+    const BlockingFabric* fabric = nullptr;
   };
   [[noreturn]] void run(worker::ScriptRank& rank, const Worker& worker);
 

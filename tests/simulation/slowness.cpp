@@ -31,7 +31,9 @@ bool Slowness::may_end_run(std::size_t hangs) const {
 
 // Each is twice as long as the one before.
 Duration Slowness::long_waits(std::size_t hangs) const {
-  return ((1 << hangs) - (step ? 0 : 1)) * quorum::Bounds().long_wait();
+  constexpr int blocking_calls_max = 20;
+  return ((1 << hangs) - (step ? 0 : 1)) * quorum::Bounds().long_wait() +
+         (fabric ? blocking_calls_max * fabric->call_max() : Duration());
 }
 
 std::optional<std::string> Slowness::check(const job::Config& config) const {

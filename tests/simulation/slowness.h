@@ -7,6 +7,7 @@
 
 #include "teson/base/clock.h"
 #include "teson/job/config.h"
+#include "tests/simulation/blocking_fabric.h"
 
 namespace teson::simulation {
 
@@ -25,13 +26,14 @@ struct Slowness {
   void delay(std::uint64_t steps, std::uint64_t lane) const;
   /// Whether so many real hangs, and the slow step, can be all the tries that a step gets.
   bool may_end_run(std::size_t hangs) const;
-  /// The time that the lighthouse may spend on them and on the slow step.
+  /// The time that the lighthouse may spend on them, on the slow step and on connections.
   Duration long_waits(std::size_t hangs) const;
   /// What is wrong with a finished run to which nothing else has happened.
   std::optional<std::string> check(const job::Config& config) const;
 
   std::set<int> workers;  ///< whose passes all take longer
   std::optional<Step> step;
+  std::optional<BlockingFabric> fabric;
 };
 
 }  // namespace teson::simulation

@@ -73,9 +73,11 @@ struct SmallPass {
 }  // namespace
 
 std::unique_ptr<train::Engine> small_engine(Work work,
-                                            std::function<bool(std::uint64_t steps)> miscomputes) {
+                                            std::function<bool(std::uint64_t steps)> miscomputes,
+                                            std::unique_ptr<train::Backend> backend) {
   const SmallPass pass{std::move(work), std::move(miscomputes)};
-  auto engine = train::test::engine_of({.parameters = pass.layout.entries, .run = pass});
+  auto engine =
+      train::test::engine_of({.parameters = pass.layout.entries, .run = pass}, std::move(backend));
   for (const train::FlatEntry& entry : pass.layout.entries) {
     for (std::int64_t i = entry.offset; i < entry.offset + entry.elements; ++i)
       engine->model().master()[static_cast<std::size_t>(i)] = static_cast<float>(i);

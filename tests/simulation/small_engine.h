@@ -18,8 +18,10 @@ using Work = std::function<void(std::uint64_t steps, std::uint64_t lane)>;
 ///
 /// `work` is called in each pass, with the number of steps before its own, and takes the time that
 /// a pass takes. `miscomputes` is called likewise: whether the pass gets its gradient wrong.
+/// `backend` may be null.
 std::unique_ptr<train::Engine> small_engine(Work work,
-                                            std::function<bool(std::uint64_t steps)> miscomputes);
+                                            std::function<bool(std::uint64_t steps)> miscomputes,
+                                            std::unique_ptr<train::Backend> backend);
 
 /// What the weights of a run come to, as RunEnd::weights_sha256, if each step's gradient is the
 /// mean over these lanes. Worked out sample by sample, without any of the code that trains. For

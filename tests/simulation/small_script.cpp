@@ -10,6 +10,7 @@
 
 #include "teson/base/hash.h"
 #include "teson/net/codec.h"
+#include "tests/simulation/blocking_fabric.h"
 
 namespace teson::simulation {
 namespace {
@@ -179,7 +180,8 @@ class SmallScript final : public train::Script {
   worker::ScriptRank& rank_;
   const ScriptCalls& calls_;
   const ScriptHost& host_;
-  std::unique_ptr<train::Arrays> arrays_ = train::host_arrays({});
+  std::unique_ptr<train::Arrays> arrays_ =
+      host_.fabric != nullptr ? host_.fabric->arrays() : train::host_arrays({});
   struct {
     std::size_t call = 0;
     ScriptWeights weights{};

@@ -11,6 +11,8 @@
 
 namespace teson::simulation {
 
+class BlockingFabric;
+
 /// A script for `teson launch` is a list of these. It begins with a `once`, whose value differs
 /// between processes, and from which its weights come. All later values and gradients change them.
 struct ScriptCall {
@@ -35,6 +37,7 @@ struct ScriptHost {
   /// Whether an item gets its gradient wrong, which follows so many steps.
   std::function<bool(std::uint64_t steps)> miscomputes;
   LostState lost = LostState::none;
+  const BlockingFabric* fabric = nullptr;  ///< null: workers need only sockets
   std::function<void()> pause;
   /// Is told where the script is, so that a fault can strike there.
   enum class Moment : std::uint8_t { after_round, gradient, boundary, save, entry };

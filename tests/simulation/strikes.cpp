@@ -45,6 +45,7 @@ void JobScenario::disturb() {
   const auto strikes = static_cast<int>(random_.below(strikes_max + 1));
   while (strikes_ < strikes && !end_) {
     sleep_for(sim::draw(random_, strike_interval));
+    if (slow_.fabric) coincidences_.wait_for_fabric();
     if (random_.below(2) == 0) keep_going();
     // Most of the time goes into passes; what is said between workers comes after them.
     if (random_.below(2) == 0) wait_until_after(passes_, 1, reduction_max);

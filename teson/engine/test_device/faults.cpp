@@ -3,10 +3,12 @@
 #include <algorithm>
 #include <atomic>
 #include <cerrno>
+#include <chrono>
 #include <csignal>
 #include <ctime>
 #include <set>
 #include <sstream>
+#include <thread>
 
 #include <c10/util/Exception.h>
 #include <fcntl.h>
@@ -63,7 +65,6 @@ void schedule_kill() {
 }  // namespace
 
 Fault inject_faults(const std::string& scope, int number, int rank) {
-  if (is_slow && scope == "connect") ::sleep(slow_seconds);
   Fault fault = Fault::none;
   std::istringstream entries(setting("FAULTS"));
   std::string text;
@@ -81,6 +82,19 @@ Fault inject_faults(const std::string& scope, int number, int rank) {
   }
   if (fault == Fault::garbage) schedule_kill();
   return fault;
+}
+
+bool connections_block() {
+  return !setting("BLOCKS").empty();
+}
+
+void inject_connect_delay(int number) {
+  if (is_slow) ::sleep(slow_seconds);
+  std::istringstream times(setting("BLOCKS"));
+  double seconds = 0;
+  for (std::string text; number > 0 && std::getline(times, text, ','); --number)
+    seconds = std::stod(text);
+  std::this_thread::sleep_for(std::chrono::duration<double>(seconds));
 }
 
 void inject_abort_hang() {

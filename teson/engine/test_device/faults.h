@@ -21,6 +21,15 @@ enum class Fault { none, error, garbage, stall };
 ///     slow        every later initialization and abort takes 7 s
 Fault inject_faults(const std::string& scope, int number, int rank);
 
+/// Whether TESON_TEST_DEVICE_BLOCKS is set, to a comma-separated list of seconds. As in RCCL 2.27,
+/// initializations then ignore `blocking = 0`. Each takes the next time of the list, or the last
+/// one, and then waits without limit for all ranks. Groups in the scope "connect" block too, and so
+/// does the process's first ncclGetUniqueId, for the first time of the list.
+bool connections_block();
+
+/// Takes the time of this process's initialization with that number, from 1.
+void inject_connect_delay(int number);
+
 /// Never returns once `hang_abort` has fired.
 void inject_abort_hang();
 

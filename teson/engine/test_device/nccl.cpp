@@ -1,10 +1,13 @@
 #include <array>
+#include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <cstdlib>
 #include <deque>
 #include <map>
 #include <random>
 #include <string>
+#include <thread>
 #include <utility>
 #include <vector>
 
@@ -35,6 +38,7 @@ constexpr std::string_view id_prefix = "teson-test-nccl-";
 struct Endpoint {
   Communicator communicator;
   int result = NcclApi::in_progress;
+  bool is_in_call = false;  // that blocks
 
   void apply(Fault fault) {
     if (fault == Fault::error) result = nccl_system_error;
@@ -50,7 +54,15 @@ struct NcclState {
 
   Endpoint& find(void* handle) {
     TORCH_CHECK(endpoints.contains(handle), "the communicator was aborted or never initialized");
+    TORCH_CHECK(!endpoints.at(handle).is_in_call, "another thread is calling the communicator");
     return endpoints.at(handle);
+  }
+
+  int progress(Endpoint& endpoint) {
+    if (endpoint.result != NcclApi::in_progress) return endpoint.result;
+    return endpoint.result = result_of([&] {
+             return endpoint.communicator.progress() ? NcclApi::success : NcclApi::in_progress;
+           });
   }
 
   // Exceptions must not leave a C function.
@@ -119,34 +131,8 @@ int add_transfer(const Access& buffer, int type, int peer, void* handle, void* s
   return state->result_of([&] { return end_group(*state); });
 }
 
-}  // namespace
-
-extern "C" {
-
-int ncclGetVersion(int* version) {
-  const std::string wanted = setting("NCCL_VERSION");
-  *version = wanted.empty() ? reported_version : std::stoi(wanted);
-  return NcclApi::success;
-}
-
-const char* ncclGetErrorString(int result) {
-  if (result == NcclApi::success) return "no error";
-  if (result == NcclApi::in_progress) return "NCCL operation in progress";
-  if (result == nccl_system_error) return "unhandled system error";
-  const Locked<NcclState> state;
-  const std::size_t index = result - first_message_code;
-  return index < state->messages.size() ? state->messages[index].c_str() : "unknown result code";
-}
-
-int ncclGetUniqueId(NcclApi::Id* id) {
-  std::random_device random;
-  *id = {};
-  fmt::format_to(id->bytes.data(), "{}{}-{:08x}{:08x}", id_prefix, ::getpid(), random(), random());
-  return NcclApi::success;
-}
-
-int ncclCommInitRankConfig(void** comm, int ranks, NcclApi::Id id, int rank,
-                           NcclApi::Config* config) {
+int begin_initialization(std::intptr_t number, void** comm, int ranks, NcclApi::Id id, int rank,
+                         const NcclApi::Config* config) {
   const Locked<NcclState> state;
   *comm = nullptr;
   return state->result_of([&] {
@@ -168,23 +154,69 @@ int ncclCommInitRankConfig(void** comm, int ranks, NcclApi::Id id, int rank,
                             std::hash<std::string_view>()(host.data())};
     const bool has_limit = config->version >= 21700 && config->max_ctas != NcclApi::Config::unset;
     Endpoint endpoint{Communicator(name, self, has_limit ? config->max_ctas : channels_max)};
-    endpoint.apply(inject_faults("connect", ++state->initializations, rank));
-    *comm = reinterpret_cast<void*>(state->initializations);
+    endpoint.apply(inject_faults("connect", number, rank));
+    *comm = reinterpret_cast<void*>(number);
     state->endpoints.emplace(*comm, std::move(endpoint));
     return NcclApi::in_progress;
   });
 }
 
+// `result` is that of the call's non-blocking part. Other threads go on using other communicators.
+int finish_if_blocking(void* handle, int result) {
+  constexpr std::chrono::milliseconds unlocked_time{20};
+  if (!connections_block()) return result;
+  while (result == NcclApi::in_progress) {
+    {
+      const Locked<NcclState> state;
+      Endpoint& endpoint = state->endpoints.at(handle);
+      result = state->progress(endpoint);
+      endpoint.is_in_call = result == NcclApi::in_progress;
+    }
+    std::this_thread::sleep_for(unlocked_time);
+  }
+  return result;
+}
+
+}  // namespace
+
+extern "C" {
+
+int ncclGetVersion(int* version) {
+  const std::string wanted = setting("NCCL_VERSION");
+  *version = wanted.empty() ? reported_version : std::stoi(wanted);
+  return NcclApi::success;
+}
+
+const char* ncclGetErrorString(int result) {
+  if (result == NcclApi::success) return "no error";
+  if (result == NcclApi::in_progress) return "NCCL operation in progress";
+  if (result == nccl_system_error) return "unhandled system error";
+  const Locked<NcclState> state;
+  const std::size_t index = result - first_message_code;
+  return index < state->messages.size() ? state->messages[index].c_str() : "unknown result code";
+}
+
+int ncclGetUniqueId(NcclApi::Id* id) {
+  static std::atomic_flag is_loaded;
+  if (connections_block() && !is_loaded.test_and_set()) inject_connect_delay(1);
+  std::random_device random;
+  *id = {};
+  fmt::format_to(id->bytes.data(), "{}{}-{:08x}{:08x}", id_prefix, ::getpid(), random(), random());
+  return NcclApi::success;
+}
+
+int ncclCommInitRankConfig(void** comm, int ranks, NcclApi::Id id, int rank,
+                           NcclApi::Config* config) {
+  const std::intptr_t number = ++Locked<NcclState>()->initializations;
+  inject_connect_delay(static_cast<int>(number));
+  const int result = begin_initialization(number, comm, ranks, id, rank, config);
+  return finish_if_blocking(*comm, result);
+}
+
 int ncclCommGetAsyncError(void* comm, int* result) {
   const Locked<NcclState> state;
   return state->result_of([&] {
-    Endpoint& endpoint = state->find(comm);
-    if (endpoint.result == NcclApi::in_progress) {
-      endpoint.result = state->result_of([&] {
-        return endpoint.communicator.progress() ? NcclApi::success : NcclApi::in_progress;
-      });
-    }
-    *result = endpoint.result;
+    *result = state->progress(state->find(comm));
     return NcclApi::success;
   });
 }
@@ -206,8 +238,13 @@ int ncclGroupStart() {
 }
 
 int ncclGroupEnd() {
-  const Locked<NcclState> state;
-  return state->result_of([&] { return end_group(*state); });
+  const bool connects = innermost_scope() == "connect" && open_group.transfers.size() == 1;
+  void* const comm = connects ? open_group.transfers.begin()->first : nullptr;
+  const int result = [] {
+    const Locked<NcclState> state;
+    return state->result_of([&] { return end_group(*state); });
+  }();
+  return connects ? finish_if_blocking(comm, result) : result;
 }
 
 int ncclSend(const void* data, std::size_t count, int type, int peer, void* comm, void* stream) {

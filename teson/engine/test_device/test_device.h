@@ -21,6 +21,7 @@
 ///     ATOMIC_ATTENTION=1  makes attention's backward pass nondeterministic
 ///     FOLDER=PATH       keeps `Counters` in PATH/PID.json
 ///     FAULTS=…          injects faults into NCCL calls (faults.h)
+///     BLOCKS=4,0.5      makes connections block for so many seconds, as in RCCL (faults.h)
 ///     NCCL_VERSION=22907  what NCCL reports as its version
 ///     MISCOMPILE=A|B    replaces A by B in the source of every fused kernel
 extern "C" void teson_open_device();

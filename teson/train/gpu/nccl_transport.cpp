@@ -3,8 +3,9 @@
 #include <algorithm>
 #include <array>
 #include <chrono>
-#include <future>
+#include <functional>
 #include <map>
+#include <memory>
 #include <optional>
 #include <set>
 #include <thread>
@@ -22,6 +23,7 @@
 #include "teson/comm/command_queue.h"
 #include "teson/plan/device_buffers.h"
 #include "teson/train/arrays.h"
+#include "teson/train/gpu/call_thread.h"
 #include "teson/train/group.h"
 #include "teson/train/parallel/column.h"
 
@@ -36,6 +38,35 @@ constexpr std::chrono::seconds abort_max{20};
 constexpr auto abort_report_interval = std::chrono::milliseconds(100);
 // A wait yields for so long, and then sleeps as long between polls.
 constexpr std::chrono::microseconds poll_interval{200};
+// The CPU time of these polls shows that a starting worker is not hung.
+constexpr std::chrono::milliseconds connect_poll_interval{2};
+// A call that does not wait for peers returns within this time, and need not be abandoned.
+constexpr std::chrono::milliseconds return_usual{100};
+
+bool is_error(int result) {
+  return result != NcclApi::success && result != NcclApi::in_progress;
+}
+
+// Returns the first error of the calls, which pass their results to `note`.
+template <typename Calls>
+int in_group(const NcclApi& api, const Calls& calls) {
+  int result = api.group_start();
+  const auto note = [&](int next) { result = is_error(result) ? result : next; };
+  calls(note);
+  note(api.group_end());
+  return result;
+}
+
+// The current GPU and the profiler's range belong to a thread, so another thread needs its own.
+std::function<int()> on_gpu(const cuda::Runtime& runtime, const char* name,
+                            std::function<int()> call) {
+  return [runtime, name, call = std::move(call)] {
+    constexpr int unhandled_cuda_error = 1;  // ncclResult_t
+    if (runtime.set_device(runtime.device) != 0) return unhandled_cuda_error;
+    const cuda::NamedRange range(runtime, name);
+    return call();
+  };
+}
 
 // The peer to suspect where NCCL does not say which link broke.
 int next_rank(const comm::Communicator& peers) {
@@ -90,6 +121,9 @@ struct RankPlace {
 struct NcclLink {
   std::vector<int> members;  // ranks of the transport, ascending
   void* comm = nullptr;
+  CallThread thread;
+  // While the thread is in a call, the communicator is here, and no other thread may touch it.
+  std::shared_ptr<void*> lent;
 
   int rank_of(int member) const {
     return static_cast<int>(std::ranges::lower_bound(members, member) - members.begin());
@@ -150,40 +184,38 @@ class NcclTransport final : public Transport {
   }
   ~NcclTransport() override { abort(); }
 
-  NcclRoots make_roots() const {
-    NcclRoots own;
-    for (std::size_t i = 0; i < links_.size() && own.result == NcclApi::success; ++i) {
-      if (!links_[i].members.empty() && links_[i].members.front() == peers_.rank())
-        own.result = api_.get_unique_id(&own.ids[i]);
+  // A process's first call loads the library's kernels and plugins, which can take seconds.
+  Result<NcclRoots> make_roots() {
+    const auto own = std::make_shared<NcclRoots>();
+    for (std::size_t i = 0; i < links_.size() && own->result == NcclApi::success; ++i) {
+      if (links_[i].members.empty() || links_[i].members.front() != peers_.rank()) continue;
+      TESON_TRY_VOID(call_aside(links_[i], [api = api_, own, i](void*) {
+        own->result = api.get_unique_id(&own->ids[i]);
+        return NcclApi::success;  // All ranks fail together, once they have the result.
+      }));
     }
-    return own;
+    return *own;
   }
 
   Result<void> connect(const std::vector<NcclRoots>& roots, ConnectReports& reports) {
     const cuda::NamedRange range(gpu_.runtime, doing_);
-    connecting_ = &reports;
-    const auto ranks = static_cast<std::size_t>(peers_.size());
-    const auto greetings = gpu_.allocate<float>(2 * ranks);
-    gpu_.clear(greetings.get(), 2 * ranks * sizeof(float));
+    reports_ = &reports;
     for (std::size_t i = 0; i < links_.size(); ++i) {
       NcclLink& link = links_[i];
       if (link.members.empty()) continue;
       const NcclRoots& root = roots[static_cast<std::size_t>(link.members.front())];
       if (root.result != NcclApi::success) return settle(root.result);
-      TESON_TRY_VOID(
-          settle(api_.comm_init_rank_config(&link.comm, static_cast<int>(link.members.size()),
-                                            root.ids[i], link.rank_of(peers_.rank()), &config_)));
+      TESON_TRY_VOID(initialize(link, root.ids[i]));
     }
-    Exchange exchange{.name = doing_};
-    for (int peer = 0; peer < peers_.size(); ++peer) {
-      if (peer == peers_.rank() || !options_.talks_to(peer)) continue;
-      float* const place = greetings.get() + peer;
-      exchange.send({place, 1}, peer);
-      exchange.receive({place + ranks, 1}, peer);
-    }
-    TESON_TRY_VOID(run(exchange));
+    const auto floats = 2 * static_cast<std::size_t>(peers_.size());
+    greetings_ = gpu_.allocate<float>(floats);
+    gpu_.clear(greetings_.get(), floats * sizeof(float));
+    for (NcclLink& link : links_)
+      TESON_TRY_VOID(greet(link));
     TESON_TRY_VOID(wait());
-    connecting_ = nullptr;
+    greetings_.reset();
+    reports_ = nullptr;
+    is_connecting_ = false;
     return {};
   }
 
@@ -241,8 +273,45 @@ class NcclTransport final : public Transport {
   Result<void> check() override { return ended_ ? fail(*ended_) : settle(NcclApi::success); }
 
  private:
-  static bool is_error(int result) {
-    return result != NcclApi::success && result != NcclApi::in_progress;
+  // RCCL 2.27 ignores `blocking = 0`, and waits without limit for a rank that has died. So a call
+  // that connects is made on the link's thread, while this one polls.
+  Result<void> call_aside(NcclLink& link, std::function<int(void*& comm)> call) {
+    link.lent = std::make_shared<void*>(std::exchange(link.comm, nullptr));
+    link.thread.start(on_gpu(gpu_.runtime, doing_,
+                             [call = std::move(call), comm = link.lent] { return call(*comm); }));
+    std::optional<int> result;
+    TESON_TRY_VOID(poll([&] {
+      result = link.thread.wait_for(Duration());
+      return result.has_value();
+    }));
+    link.comm = *std::exchange(link.lent, nullptr);
+    return settle(*result);
+  }
+
+  Result<void> initialize(NcclLink& link, const NcclApi::Id& id) {
+    const auto ranks = static_cast<int>(link.members.size());
+    const int rank = link.rank_of(peers_.rank());
+    return call_aside(link, [api = api_, config = config_, id, ranks, rank](void*& comm) mutable {
+      return api.comm_init_rank_config(&comm, ranks, id, rank, &config);
+    });
+  }
+
+  // NCCL connects two ranks only at their first transfer.
+  Result<void> greet(NcclLink& link) {
+    std::map<int, float*> places;  // two floats for each rank of the link
+    for (const int peer : link.members) {
+      if (peer != peers_.rank() && options_.talks_to(peer) && &link_to(peer) == &link)
+        places[link.rank_of(peer)] = greetings_.get() + 2 * peer;
+    }
+    if (places.empty()) return {};
+    return call_aside(link, [api = api_, places, stream = gpu_.stream()](void* comm) {
+      return in_group(api, [&](const auto& note) {
+        for (const auto& [rank, place] : places) {
+          note(api.send(place, sizeof(float), NcclApi::uint8, rank, comm, stream));
+          note(api.recv(place + 1, sizeof(float), NcclApi::uint8, rank, comm, stream));
+        }
+      });
+    });
   }
 
   const NcclLink& link_to(int peer) const {
@@ -255,11 +324,7 @@ class NcclTransport final : public Transport {
     doing_ = name;
     const cuda::NamedRange range(gpu_.runtime, doing_);
     void* const stream = gpu_.stream();
-    int result = api_.group_start();
-    const auto note = [&](int next) { result = is_error(result) ? result : next; };
-    calls(stream, note);
-    note(api_.group_end());
-    return settle(result);
+    return settle(in_group(api_, [&](const auto& note) { calls(stream, note); }));
   }
 
   // An error of any link, or else whether one is in progress.
@@ -293,16 +358,16 @@ class NcclTransport final : public Transport {
       const int result = state();
       if (is_error(result)) return broken(api_.get_error_string(result));
       if (done && result == NcclApi::success) return {};
-      if (connecting_ != nullptr) {
-        if (const auto peer = connecting_->failed_peer())
+      if (is_connecting_) {
+        if (const auto peer = reports_ != nullptr ? reports_->failed_peer() : std::nullopt)
           return broken(fmt::format("rank {} has failed", *peer));
         if (now() - began > connect_max)
           return broken(fmt::format("no connection after {} s", connect_max.count()));
         if (now() - began > connect_usual && !std::exchange(has_warned_, true))
           log_warning("nccl", "still connecting; check NCCL_SOCKET_IFNAME, or set NCCL_DEBUG=INFO");
         options_.on_progress();
-      }
-      if (now() - began < poll_interval) {
+        sleep_for(connect_poll_interval);
+      } else if (now() - began < poll_interval) {
         std::this_thread::yield();
       } else {
         sleep_for(poll_interval);
@@ -314,7 +379,7 @@ class NcclTransport final : public Transport {
   Failure broken(std::string_view cause) {
     const Error error{ErrorKind::disconnected, fmt::format("{} in {}: {}", name(), doing_, cause)};
     log_warning("nccl", "{}", error.message);
-    if (connecting_ == nullptr) options_.on_broken(error, next_rank(peers_));
+    if (reports_ == nullptr) options_.on_broken(error, next_rank(peers_));
     return end(error);
   }
 
@@ -324,21 +389,39 @@ class NcclTransport final : public Transport {
     return fail(error);
   }
 
-  void abort() {
-    if (std::ranges::none_of(links_, &NcclLink::comm)) return;
-    std::promise<void> returned;
-    const std::jthread watchdog([this, aborted = returned.get_future()] {
-      for (const Instant end = now() + abort_max; now() < end; options_.on_progress())
-        if (aborted.wait_for(abort_report_interval) == std::future_status::ready) return;
-      log_error("nccl", "ncclCommAbort did not return within {} s", abort_max.count());
-      exit_at_once(1);
+  // Aborting a communicator would free it under a call that is still running.
+  void take_back_or_abandon(NcclLink& link) {
+    const std::shared_ptr<void*> comm = std::exchange(link.lent, nullptr);
+    if (link.thread.wait_for(return_usual)) {
+      link.comm = *comm;
+      return;
+    }
+    log_info("nccl", "a call of {} is blocked, and is left to its thread", name());
+    link.thread.abandon([api = api_, comm, kept_alive = greetings_] {
+      if (*comm != nullptr) (void)api.comm_abort(*comm);
     });
+  }
+
+  void abort() {
+    std::vector<void*> comms;
+    for (NcclLink& link : links_) {
+      if (link.lent) take_back_or_abandon(link);
+      if (link.comm != nullptr) comms.push_back(std::exchange(link.comm, nullptr));
+    }
+    if (comms.empty()) return;
+    CallThread thread;
     // In a group, the kernels of both are told to end before either is waited for.
-    (void)api_.group_start();
-    for (NcclLink& link : links_)
-      if (link.comm != nullptr) (void)api_.comm_abort(std::exchange(link.comm, nullptr));
-    (void)api_.group_end();
-    returned.set_value();
+    thread.start([&] {
+      (void)gpu_.runtime.set_device(gpu_.runtime.device);
+      return in_group(api_, [&](const auto& note) {
+        for (void* const comm : comms)
+          note(api_.comm_abort(comm));
+      });
+    });
+    for (const Instant end = now() + abort_max; now() < end; options_.on_progress())
+      if (thread.wait_for(abort_report_interval)) return;
+    log_error("nccl", "ncclCommAbort did not return within {} s", abort_max.count());
+    exit_at_once(1);
   }
 
   NcclApi api_;
@@ -351,7 +434,9 @@ class NcclTransport final : public Transport {
   std::vector<std::uint64_t> hosts_;
   std::size_t gathering_ranks_;
   const char* doing_ = "teson::connect";
-  ConnectReports* connecting_ = nullptr;  // set while connecting
+  bool is_connecting_ = true;
+  ConnectReports* reports_ = nullptr;  // set during connect()
+  std::shared_ptr<float> greetings_;
   bool has_warned_ = false;
   std::optional<Error> ended_;
 };
@@ -364,7 +449,8 @@ Result<std::unique_ptr<Transport>> nccl_transport(const NcclApi& api, const cuda
   gpu.runtime.select();
   TESON_TRY(const auto places, gather_values(peers, RankPlace{hash64(host_name()), options.rail}));
   auto transport = std::make_unique<NcclTransport>(api, gpu, peers, places, options);
-  TESON_TRY(const auto roots, gather_values(peers, transport->make_roots()));
+  TESON_TRY(const NcclRoots own_roots, transport->make_roots());
+  TESON_TRY(const auto roots, gather_values(peers, own_roots));
   ConnectReports reports(peers);
   const Result<void> connected = attempt([&] { return transport->connect(roots, reports); });
   TESON_TRY_VOID(reports.exchange(connected.has_value()));

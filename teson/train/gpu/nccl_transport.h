@@ -16,8 +16,9 @@ namespace teson::train {
 /// One communicator carries what stays on the host, and one what leaves it on this rank's rail. In
 /// a single one, NCCL would give all of a host's peers the same one or two channels.
 ///
-/// Only the calling thread ever calls NCCL. It polls, and aborts NCCL as soon as `peers` is
-/// aborted. If that abort hangs, the process exits.
+/// The calling thread polls, and aborts NCCL as soon as `peers` is aborted. If that abort hangs,
+/// the process exits. A call that blocks while it connects is abandoned instead, and its
+/// communicator is aborted if the call ever returns.
 Result<std::unique_ptr<Transport>> nccl_transport(const cuda::NcclApi& api, const cuda::Gpu& gpu,
                                                   comm::Communicator& peers,
                                                   const TransportOptions& options);

@@ -183,6 +183,7 @@ Error exec_bench(const std::vector<std::string>& overrides) {
 }
 
 Result<void> run_devices(const DevicesArguments& arguments) {
+  if (const auto locked = cluster::locked_amd_gpus()) fmt::print(stderr, "teson: {}\n", *locked);
   if (arguments.tests) return arguments.nodes > 0 ? check_nodes(arguments) : check_devices();
   return fail(arguments.benches ? exec_bench(arguments.overrides) : exec_worker({"devices"}));
 }

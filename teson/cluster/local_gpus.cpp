@@ -1,6 +1,7 @@
 #include "teson/cluster/local_gpus.h"
 
 #include <algorithm>
+#include <cerrno>
 #include <charconv>
 #include <chrono>
 #include <cstdlib>
@@ -9,6 +10,8 @@
 #include <vector>
 
 #include <fmt/format.h>
+#include <sys/stat.h>
+#include <unistd.h>
 
 #include "teson/base/ceil_div.h"
 #include "teson/base/contains.h"
@@ -35,7 +38,36 @@ std::optional<std::filesystem::path> listing_file() {
   return std::filesystem::path(pod_folder) / "gpus";
 }
 
+bool is_locked(const std::filesystem::path& device) {
+  return ::access(device.c_str(), R_OK | W_OK) != 0 && errno == EACCES;
+}
+
+// ROCm opens /dev/kfd, and a render node for each GPU. A job may get only some of the GPUs.
+std::optional<std::filesystem::path> locked_amd_file() {
+  if (std::getenv("TESON_DEVICE_PLUGIN") != nullptr) return std::nullopt;
+  if (!file_exists("/dev/kfd") || file_exists("/dev/nvidiactl")) return std::nullopt;
+  if (is_locked("/dev/kfd")) return "/dev/kfd";
+  std::optional<std::filesystem::path> locked;
+  std::error_code code;
+  for (const auto& entry : std::filesystem::directory_iterator("/dev/dri", code)) {
+    if (!entry.path().filename().string().starts_with("renderD")) continue;
+    if (!is_locked(entry.path())) return std::nullopt;
+    locked = entry.path();
+  }
+  return locked;
+}
+
 }  // namespace
+
+std::optional<std::string> locked_amd_gpus() {
+  const auto file = locked_amd_file();
+  struct stat status{};
+  if (!file || ::stat(file->c_str(), &status) != 0) return std::nullopt;
+  return fmt::format(
+      "this user cannot open {0}, which belongs to group {1}. On Kubernetes, give --group {1}; "
+      "elsewhere, add the user or the container to that group to use the AMD GPUs",
+      file->string(), status.st_gid);
+}
 
 // To load libtorch, which knows more, takes a second.
 bool has_gpu_driver() {
@@ -49,6 +81,7 @@ std::string gpu_check_script() {
 }
 
 Result<std::string> describe_gpus(const std::string& python) {
+  if (const auto locked = locked_amd_gpus()) return "no GPU: " + *locked;
   auto of_worker = ask_worker({"devices"});
   if (python.empty() || count_gpus(of_worker.value_or("")) > 0) return of_worker;
   auto of_python = output_of({python, gpu_check_script(), "list"}, "", now() + import_max);

@@ -10,6 +10,10 @@ namespace teson::cluster {
 
 bool has_gpu_driver();
 
+/// If this host's GPUs are AMD's, and their device files are closed to this process: which group
+/// the process lacks, and how to get it. torch would only count no GPU.
+std::optional<std::string> locked_amd_gpus();
+
 /// The file that checks or lists GPUs with a script's own torch.
 std::string gpu_check_script();
 

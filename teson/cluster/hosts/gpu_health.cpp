@@ -84,6 +84,7 @@ struct ToolAnswers {
 }  // namespace
 
 std::vector<reliability::Finding> examine_gpus(int expected) {
+  if (const auto locked = locked_amd_gpus()) return {{expected > 0, *locked}};
   ToolAnswers answers;
   answers.ask({"nvidia-smi", fmt::format("--query-gpu={}", reliability::nvidia_fields),
                "--format=csv,noheader"},
@@ -107,6 +108,8 @@ std::vector<reliability::Finding> examine_gpus(int expected) {
 }
 
 std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& python) {
+  // A script might otherwise fall back to CPUs, with all its GPUs idle.
+  if (const auto locked = locked_amd_gpus()) return reliability::Finding{true, *locked};
   const auto answer =
       python.empty() && torch_library_path()
           ? ask_worker({"admission", std::to_string(gpus)}, admission_max)

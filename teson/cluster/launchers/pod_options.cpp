@@ -181,7 +181,7 @@ Result<PodOptions> pod_options(const PodsWanted& wanted, const std::string& name
     // GPU nodes are commonly tainted with the resource's name.
     tolerations.push_back({{"key", resource}, {"operator", "Exists"}, {"effect", "NoSchedule"}});
     // These are video, and the usual numbers of render, on Debian and Ubuntu.
-    if (groups.empty() && resource.starts_with("amd.com/")) groups = {44, 109, 110};
+    if (groups.empty() && resource.starts_with("amd.com/")) groups = {44, 109, 110, 992, 993};
   }
   for (const std::string& text : wanted.tolerations) {
     TESON_TRY(Json toleration, toleration_of(text));

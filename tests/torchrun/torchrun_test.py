@@ -87,6 +87,9 @@ def test_groups_restart_alone_and_divide_a_hosts_gpus(case):
     expect(start(case, *words, name="few", CUDA_VISIBLE_DEVICES="4"), 2, "need 2 GPUs")
     words[-2] = 'echo "group $0 on $HIP_VISIBLE_DEVICES $CUDA_VISIBLE_DEVICES"'
     expect(start(case, *words, name="amd", HIP_VISIBLE_DEVICES="4,5"), 0, "0 on 4 4", "1 on 5 5")
+    # HIP's numbers count among the GPUs that ROCr shows.
+    expect(start(case, *words, name="slurm", ROCR_VISIBLE_DEVICES="4,5"), 0, "0 on 0 0", "1 on 1 1")
+    expect(start(case, *words, name="one", ROCR_VISIBLE_DEVICES="4"), 0, "0 on 0 0", "1 on 0 0")
 
 
 @pytest.mark.parametrize(

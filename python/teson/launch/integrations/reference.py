@@ -21,7 +21,7 @@ import torch
 from teson.common.imports import AfterImport
 from teson.launch import current
 from teson.launch.compat import TRAINER, Original
-from teson.launch.runtime import randomness
+from teson.launch.runtime import gpu_choice, randomness
 from teson.launch.state.values import digest
 from teson.launch.step.gradients import norm_of_gradients
 
@@ -89,8 +89,8 @@ def prepare(folder: Path) -> Any:
     comparison = _Comparison(folder)
 
     # A Trainer would use all GPUs that it sees.
-    gpus = os.getenv("CUDA_VISIBLE_DEVICES", "0") if settings["train.device"] == "cuda" else ""
-    os.environ.update(CUDA_VISIBLE_DEVICES=gpus.split(",")[0], WANDB_MODE="disabled")
+    gpu_choice.show_first_gpu(settings["train.device"])
+    os.environ["WANDB_MODE"] = "disabled"
     for seed in (random.seed, numpy.random.seed, torch.manual_seed):
         seed(settings["train.seed"])
     runner = current.runner()

@@ -22,8 +22,7 @@ def show_one_gpu(worker: Process) -> None:
     Ties are broken by rank, so that the same shard of each replica sits on the same network rail.
     """
     if worker.settings["train.device"] != "cuda":
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""
-        os.environ.pop("HIP_VISIBLE_DEVICES", None)  # This variable would take precedence.
+        _show("")
         return
     import torch
 
@@ -55,6 +54,19 @@ def show_one_gpu(worker: Process) -> None:
         os.environ[variable] = names[worker.library.teson_choose_gpu(count, texts)]
         os.environ["CUDA_VISIBLE_DEVICES"] = os.environ[variable]  # vLLM requires equal values.
         _keep_choice(worker.pid)
+
+
+def show_first_gpu(device: str) -> None:
+    """Hides all GPUs but the first visible one, or all GPUs unless `device` is "cuda"."""
+    visible = os.environ.get("HIP_VISIBLE_DEVICES") or os.environ.get("CUDA_VISIBLE_DEVICES", "0")
+    _show(visible.split(",")[0] if device == "cuda" else "")
+
+
+def _show(gpus: str) -> None:
+    os.environ["CUDA_VISIBLE_DEVICES"] = gpus
+    # Beside either of ROCm's own variables, torch for ROCm ignores CUDA's.
+    if "HIP_VISIBLE_DEVICES" in os.environ or "ROCR_VISIBLE_DEVICES" in os.environ:
+        os.environ["HIP_VISIBLE_DEVICES"] = gpus
 
 
 @contextmanager

@@ -108,6 +108,9 @@ class Contract:
         visible = "HIP_VISIBLE_DEVICES" if is_hip else "CUDA_VISIBLE_DEVICES"
         if job.shares_host and os.environ.get(visible) != "":
             values[visible] = values["CUDA_VISIBLE_DEVICES"] = self._gpus_of_group(visible)
+            # Beside this variable, which SLURM sets, torch for ROCm counts only by HIP's.
+            if "ROCR_VISIBLE_DEVICES" in os.environ:
+                values["HIP_VISIBLE_DEVICES"] = values[visible]
         ours = ("TESON_WORKER_RANK", "TESON_JOB_SECRET")
         inherited = {name: value for name, value in os.environ.items() if name not in ours}
         return defaults | inherited | {name: str(value) for name, value in values.items()}
@@ -118,7 +121,8 @@ class Contract:
         needed = ranks * int(self._options["replicas"])
         # On a host with too few GPUs, groups share them, as they would under torchrun. A group that
         # was given a missing GPU might silently train on the CPU.
-        present = len(glob("/dev/nvidia[0-9]*")) or needed
+        of_rocm = os.environ.get("ROCR_VISIBLE_DEVICES", "").replace(",", " ").split()
+        present = len(glob("/dev/nvidia[0-9]*")) or len(of_rocm) or needed
         gpus = named.split(",") if named else [str(gpu % present) for gpu in range(needed)]
         if len(gpus) < needed:
             raise ValueError(f"the groups need {needed} GPUs, but {variable} is {named}")

@@ -14,7 +14,7 @@ from typing import Any, Callable
 
 import torch
 
-from teson.common.devices import open_device, tensor_at
+from teson.common.devices import has_nondeterministic_attention, open_device, tensor_at
 from teson.launch import Refusal
 from teson.launch.runtime import native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
@@ -424,6 +424,11 @@ class Quorum(Workers):
             f"{names[-1]}, so a kernel in or after its layer is nondeterministic, unless the GPU "
             "is faulty. Replace that kernel, or give --no-deterministic"
         )
+        if has_nondeterministic_attention():
+            text += (
+                f". On this GPU, the attention of torch {torch.__version__} may be that kernel: "
+                "install torch 2.13 or later"
+            )
         if self.replicas == 1:
             raise Refusal(text)
         self.warn(text)  # An audit can tell a nondeterministic kernel from a faulty GPU.

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from teson.common.devices import has_nondeterministic_attention
 from teson.launch.compat import Original
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def register(functions: AttentionInterface) -> None:
 
 
 def _would_gain(query: Tensor, mask: Tensor | None) -> bool:
-    """Whether FlashAttention can run, and the masked kernel would leave part of the GPU idle."""
+    """Whether deterministic FlashAttention can run, and the masked kernel would idle some SMs."""
     if torch.compiler.is_compiling() or mask is None or not query.is_cuda or query.ndim != 4:
         return False
     batch, heads, length, _ = query.shape
@@ -73,6 +74,7 @@ def _would_gain(query: Tensor, mask: Tensor | None) -> bool:
         and (query.itemsize == 2 or torch.is_autocast_enabled())
         and gpu.major >= 8
         and batch * heads < gpu.multi_processor_count
+        and not has_nondeterministic_attention()
     )
 
 

@@ -6,11 +6,13 @@ import pytest
 from harness import SOURCE
 from interpreter import needs
 from launching import SCRIPTS, WAITING, WARNING, assert_close, launch, plain, read_lines, sha_of
+from torchrunning import free_port
 
 pytestmark = pytest.mark.forks("transformers")
 
 LOOP = SCRIPTS / "accelerate_loop.py"
 PRINT_WEIGHTS = "print('RESULT', model.weight.flatten().tolist())\n"
+PRINT_RATE = "if accelerator.sync_gradients: accelerator.print('RATE', *scheduler.get_last_lr())"
 
 
 def assert_is_the_plain_run(case, *options):
@@ -78,6 +80,28 @@ def test_the_recipe_of_the_manual(case):
     text = launch(case, "run", ["train.py"], replicas=2, sets=WAITING, inject=kill).text()
     assert weights_in(text) == expected and not WARNING.search(text), text
     assert "check passed" in launch(case, "c", ["train.py"], replicas=2, options=["--check"]).text()
+
+
+@pytest.mark.soak
+def test_the_manuals_numbers_for_two_gpus_keep_the_learning_rates(case):
+    page = (SOURCE / "docs/guides/launch_accelerate.md").read_text()
+    lines = re.search(r"```diff\n(.*?)```", page, re.S)[1].splitlines()
+    accumulation, schedule = re.search(r"learning rates with `(.*?)` and `(.*?)`", page).groups()
+    for name, dropped in (("original.py", "+"), ("train.py", "-")):
+        text = "".join(f"{line[1:]}\n" for line in lines if not line.startswith(dropped))
+        text = re.sub(r"( +)optimizer.zero_grad\(\)\n", rf"\g<0>\1{PRINT_RATE}\n", text)
+        if name == "train.py":
+            text = text.replace("gradient_accumulation_steps=4", accumulation)
+            text = text.replace("CosineAnnealingLR(optimizer, 18)", schedule)
+        (case.folder / name).write_text(text)
+
+    def rates_in(text):
+        return [float(rate) for rate in re.findall(r"RATE (\S+)", text)]
+
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
+    expected = rates_in(plain(case, [*torchrun, "original.py"], {"ACCELERATE_USE_CPU": "true"}))
+    assert len(expected) == 9 and expected[-1] == pytest.approx(0)
+    assert rates_in(launch(case, "run", ["train.py"]).text()) == pytest.approx(expected)
 
 
 @pytest.mark.soak

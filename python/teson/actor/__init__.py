@@ -1,4 +1,16 @@
-"""Meshes of Python actors, with Monarch's API. The manual is docs/guides/python_actors.md."""
+"""Meshes of Python actors, with Monarch's API. The manual is docs/guides/python_actors.md.
+
+To follow a call through the code, read these modules in order:
+
+1. actor_mesh.py: an `Endpoint` encodes the arguments (message/), and passes them to the C++
+   runtime (native.py).
+2. hosting.py: in the receiving process, a `HostedActor` decodes the message and runs the method.
+3. future.py: the caller waits for the replies.
+
+The runtime's own work is done by two actors. The `Agent` of each process starts and stops the
+actors there (agent.py). The `Controller` in the main process starts all procs, and tells each
+failure to the owner of the failed mesh (controller.py, ownership.py).
+"""
 
 from typing import TYPE_CHECKING
 
@@ -64,7 +76,7 @@ __all__ = [
     "unhandled_fault_hook",
 ]
 
-# Programs assign to the hook's name here, so it is looked up at each failure.
+# Programs assign to `teson.actor.unhandled_fault_hook`, so each failure looks up that name anew.
 process.on_unhandled_fault = lambda failure: unhandled_fault_hook(failure)
 
 if not TYPE_CHECKING:

@@ -24,14 +24,16 @@ if TYPE_CHECKING:
 class Actor:
     """The base class of actors. An actor handles one message at a time, on a thread of its own.
 
-    It may define `__supervise__(self, failure)`, which returns True if it has handled the failure
-    of a mesh that it spawned, and `__cleanup__(self, error)`, which runs when it ends.
+    An actor may define two more methods. `__supervise__(self, failure)` gets the failures of the
+    meshes that the actor has spawned, and returns True for a failure that it has handled.
+    `__cleanup__(self, error)` runs when the actor ends.
     """
 
     logger = logging.getLogger("teson.actor")
 
     if TYPE_CHECKING:
-        # `spawn` types a mesh as its actor class, so that calls are checked. Meshes have these.
+        # `spawn` types a mesh as its actor class, so that type checkers know the endpoints.
+        # These declarations add the members that every mesh has.
         sizes: dict[str, int]
 
         def slice(self, **indices: int | builtins.slice) -> Self: ...
@@ -53,10 +55,10 @@ def endpoint(
     instrument: bool = True,
     **others: Any,
 ) -> Any:
-    """Lets other actors call this method. The next message waits for it, even if it is async.
+    """Lets other actors call this method. The actor's next message waits, even for an async method.
 
-    With `explicit_response_port`, its first argument is a Port for the reply, which may be sent
-    later and by any actor. `instrument` is accepted for Monarch's programs, and ignored.
+    With `explicit_response_port`, the method's first argument is a Port, through which any actor
+    may send the reply later. `instrument` is accepted for Monarch's programs, and ignored.
     """
     if others:
         raise TypeError(missing("@endpoint", min(others)))
@@ -75,7 +77,7 @@ def concurrent_endpoint(
 @overload
 def concurrent_endpoint(**options: bool) -> Callable[[Any], Endpoint[..., Any]]: ...
 def concurrent_endpoint(method: Any = None, **options: Any) -> Any:
-    """Declares an async endpoint during whose awaits the actor handles other messages."""
+    """Declares an async endpoint that lets the actor handle other messages at each `await`."""
     if method is None:
         return functools.partial(concurrent_endpoint, **options)
     endpoint(**options)(method)
@@ -106,7 +108,7 @@ class ActorId:
 
 @dataclasses.dataclass(frozen=True)
 class ActorInstance(Explained):
-    """`rank` is the actor's position in the ProcMesh `proc_mesh`, on which it was spawned."""
+    """One running actor. `rank` is its position in `proc_mesh`, on which it was spawned."""
 
     name: str
     number: int  # which all actors of one mesh share
@@ -126,7 +128,7 @@ class ActorInstance(Explained):
         return self.proc_mesh.slice(**self.rank)
 
     def stop(self, reason: str | None = None) -> None:
-        """Ends this actor after the messages that it has. That is no failure."""
+        """Ends this actor after its queued messages. The owner sees no failure."""
         self._agent().stop_actor.call_one(self.number)
 
     def abort(self, reason: str | None = None) -> None:
@@ -148,5 +150,6 @@ class Context(NamedTuple):
     message_rank: Point
 
 
-# The actor, and the encoded Region that its message was sent to, or nothing for the whole mesh.
+# The actor that runs in this thread or task, and the pickled Region that its current message was
+# sent to. Empty bytes stand for the whole mesh.
 running: contextvars.ContextVar[tuple[ActorInstance, bytes]] = contextvars.ContextVar("actor")

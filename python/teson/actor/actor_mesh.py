@@ -25,9 +25,9 @@ else:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# Every actor has these endpoints before its own.
+# Endpoints are addressed by index. These built-in endpoints come first, and then the user's.
 BUILT_IN = ("__init__", "__supervise__", "__fail__")
-# An endpoint may have the name of one of these members of a mesh, and then hides it.
+# The members of a mesh that an endpoint of the same name may hide.
 YIELDING = frozenset({"flatten", "initialized", "rename", "split", "stop"})
 # `choose` must not advance a generator that the user has seeded.
 _random = random.Random()
@@ -35,7 +35,7 @@ _random = random.Random()
 
 @dataclasses.dataclass(unsafe_hash=True, repr=False)
 class ActorMesh(Mesh):
-    """One actor in each of some procs. Its attributes are their endpoints."""
+    """A handle to one actor in each proc of a mesh. The actors' endpoints are its attributes."""
 
     _name: str
     _actor: int
@@ -84,7 +84,7 @@ class ActorMesh(Mesh):
         return self._proc_mesh_type(self._region, self._procs, self._program)
 
     def stop(self, reason: str = "") -> Future[None]:
-        """Ends the actors after the messages sent so far, and then all that they have spawned."""
+        """Ends the actors after their queued messages, and then the meshes that they own."""
         services.check_program(self._program, self)
         procs = [self._procs[rank] for rank in self._region.ranks()]
         return agents(procs).stop_actor._call_survivors(self._actor)
@@ -108,7 +108,7 @@ class Endpoint(Generic[P, R]):
         self._empty_call = encode_call(self._name, self._part, (), {})
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[ValueMesh[R]]:
-        """Calls all ranks. It fails as soon as one does, since the others may wait for that one."""
+        """Calls all ranks. The first error fails the call, since other ranks may now hang."""
         size = len(self._procs)
         return Future(self._send(self._target, size, args, kwargs), size, self._by_rank, True)
 
@@ -127,7 +127,7 @@ class Endpoint(Generic[P, R]):
         return Future(self._send(target, 1, args, kwargs), 1)
 
     def stream(self, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[Future[R]]:
-        """Calls all ranks. The futures get their results, or errors, in the order of arrival."""
+        """Calls all ranks. Each future gets one rank's result or error, in the order of arrival."""
         replies = self._send(self._target, len(self._procs), args, kwargs)
         return (Future(replies, count + 1) for count in range(replies.size))
 
@@ -138,7 +138,7 @@ class Endpoint(Generic[P, R]):
             raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
 
     def rref(self, /, *args: object, **kwargs: object) -> None:
-        """Is not provided. Saying so in `__getattr__` would slow down every call."""
+        """Says that there is no tensor engine. A `__getattr__` would slow down every call."""
         raise missing("Endpoint", "rref")
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -151,7 +151,7 @@ class Endpoint(Generic[P, R]):
         return chosen
 
     def _call_survivors(self, /, *args: P.args, **kwargs: P.kwargs) -> Future[None]:
-        """Calls all ranks, and leaves the dead ones to their supervisor."""
+        """Calls all ranks, and ignores dead ranks, whose failure is reported to their owner."""
         size = len(self._procs)
         return Future(self._send(self._target, size, args, kwargs), size, _raise_actor_error)
 
@@ -172,10 +172,12 @@ class Endpoint(Generic[P, R]):
 
 
 def agents(procs: Sequence[int]) -> ActorMesh:
+    """Returns the Agent actors of these procs."""
     return _service("Agent", services.AGENT, procs)
 
 
 def controller() -> ActorMesh:
+    """Returns the program's one Controller actor."""
     return _service("Controller", services.CONTROLLER, [services.MAIN_PROC])
 
 

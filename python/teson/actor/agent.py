@@ -1,4 +1,4 @@
-"""The actor in every process that starts and stops the others."""
+"""The actor in every process that starts and stops the user's actors there."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .message import script
 from .proc_mesh import ProcMesh
 from .shape import Point
 
-# Whoever asks for a stop has the timeout.
+# The agent sets no time limit on a stop, since its caller has one.
 FOREVER_SECONDS = 1e9
 
 
@@ -45,9 +45,10 @@ class Agent(Actor):
 
     @endpoint
     def apply(self, function: Callable[..., Any], *args: object) -> Any:
-        """Runs a function that does not block, in the order of the messages."""
+        """Runs a function on the agent's own thread, in order. The function must not block."""
         return function(*args)
 
     @concurrent_endpoint
     async def run(self, function: Callable[..., Any], *args: object) -> Any:
+        """Runs a function that may block, on a new thread."""
         return await in_thread(function, *args)

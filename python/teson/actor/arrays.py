@@ -1,4 +1,4 @@
-"""Tensors and NumPy arrays as raw memory. Neither library is imported before it is needed."""
+"""Tensors and NumPy arrays as raw memory. torch and NumPy are imported only when needed."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from typing import Any, NamedTuple
 
 # The runtime's limit is 64 GiB, including its own header.
 MESSAGE_BYTES_MAX = (64 << 30) - 1024
-# Bytes and their size, or a gather list and its negative length, as messages.cpp takes them.
+# A message as messages.cpp takes it: either bytes and their size, or a list of memory blocks and
+# the negated number of blocks.
 Message = tuple[Any, int]
 
 _HUGE_PAGE_BYTES = 2 << 20
 NUMPY_DTYPE = re.compile(r"[<>|][biufcSUmM][1-9]\d*(\[\w+\])?")
 
-# The address space. Slicing it is many times faster than asking ctypes for each message's view.
+# A view of the whole address space. Slicing this view is many times faster than asking ctypes for
+# a view of each message.
 MEMORY = memoryview((ctypes.c_char * (1 << 62)).from_address(0)).cast("B")
 
 _madvise = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)(
@@ -68,7 +70,7 @@ def is_dense(tensor: Any) -> bool:
 
 
 def from_tensor(tensor: Any) -> tuple[tuple[object, ...], Block]:
-    """Returns what `to_tensor` takes besides the elements, and the elements."""
+    """Returns the tensor's metadata, as `to_tensor` takes it, and the memory of its elements."""
     if tensor.device.type != "cpu":
         raise TypeError(f"it is on {tensor.device}; send tensor.cpu()")
     if not is_dense(tensor):

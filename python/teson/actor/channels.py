@@ -35,7 +35,7 @@ class _Inbox:
 
 
 class _Receipt(Future[R]):
-    """Takes a value only while somebody waits for it, so a timeout or cancellation loses none."""
+    """The future of `recv`. It takes a value only during a wait, so a timeout loses no value."""
 
     def __init__(self, receiver: PortReceiver[R]) -> None:
         self._receiver = receiver
@@ -67,7 +67,7 @@ class _Receipt(Future[R]):
 
 
 class PortReceiver(Generic[R]):
-    """The receiving end of a channel. It stays in the process that opened the channel."""
+    """The receiving end of a channel. A receiver cannot be sent to another process."""
 
     def __init__(self) -> None:
         self._inbox = _Inbox()
@@ -97,7 +97,7 @@ def send(
     port: Port[R] | None = None,
     selection: str = "all",
 ) -> None:
-    """Calls all ranks, or one if `selection` is "choose". Their results go to `port`."""
+    """Calls all ranks, or one if `selection` is "choose". The results go to `port`."""
     if selection == "choose":
         endpoint = endpoint._any_rank()
     elif selection != "all":

@@ -14,8 +14,8 @@ from . import message, services
 class ActorError(Exception):
     """An endpoint raised an exception. The message has its traceback, and the actor lives on.
 
-    `exception` is a copy of the original. If that cannot be pickled, it has the same text, and the
-    nearest class that is built in.
+    `exception` is a copy of the original exception. If the original cannot be pickled, the copy
+    has the same text, and the original's nearest built-in base class.
     """
 
     exception: BaseException
@@ -41,9 +41,9 @@ class MeshFailure:
 
 
 def unhandled_fault_hook(failure: MeshFailure) -> None:
-    """Gets the failures that reach the main program, which ends with status 1 if this raises.
+    """Gets each failure that reaches the main program. If the hook raises, the program ends.
 
-    Assign another function to `teson.actor.unhandled_fault_hook` to handle them.
+    Assign another function to `teson.actor.unhandled_fault_hook` to keep the program alive.
     """
     raise SystemExit(1)
 
@@ -69,13 +69,13 @@ def _is_debuggers_exit(error: BaseException) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class Raised:
-    """An exception, as the reply to a call. Without a class, the actor has ended instead."""
+    """An exception on its way to the caller, in place of a result."""
 
-    builtin: str | None
+    builtin: str | None  # the name of its nearest built-in class; None if the actor has ended
     text: str
-    report: str
-    original: bytes = b""
-    is_wrapped: bool = True  # in an ActorError
+    report: str  # where the exception was raised, with the traceback
+    original: bytes = b""  # the pickled exception, if it can be pickled
+    is_wrapped: bool = True  # whether the caller gets an ActorError around the exception
 
     @staticmethod
     def of(error: BaseException, where: str) -> Raised:

@@ -18,13 +18,13 @@ from .errors import Raised, SupervisionError
 
 R = TypeVar("R")
 
-# A loop's only awaited call blocks it for this long. A fast reply is then read on this thread,
-# which saves the detour through the I/O thread and two turns of the loop.
+# If an event loop awaits no other call, an awaited call blocks the loop for up to this long. A fast
+# reply is then read on the loop's thread, which saves the I/O thread's detour and two loop turns.
 _BRIEF_SECONDS = 250e-6
 
 
 class Failed(NamedTuple):
-    """An error in place of a reply. An endpoint may also return an exception as its value."""
+    """Wraps an error, to tell it from an exception that an endpoint has returned as its value."""
 
     error: BaseException
 
@@ -78,9 +78,9 @@ class Replies:
 
 
 class Future(Generic[R]):
-    """The result of a message that has been sent. Dropping it does not cancel the endpoint.
+    """The result of a message that has been sent. Dropping a future does not cancel the endpoint.
 
-    One thread at a time may wait for it, or for the futures of one `stream`.
+    Only one thread at a time may wait for a future, or for the futures of one `stream`.
     """
 
     __slots__ = ("_replies", "_count", "_combine", "_fails_fast", "__weakref__")
@@ -92,12 +92,12 @@ class Future(Generic[R]):
         combine: Callable[[list[tuple[int, Any]]], R] | None = None,
         fails_fast: bool = False,
     ) -> None:
-        """It waits for `count` replies. Without `combine`, its result is the last of them."""
+        """The future needs `count` replies. Without `combine`, its result is the last reply."""
         self._replies, self._count = replies, count
         self._combine, self._fails_fast = combine, fails_fast
 
     def get(self, timeout: float | None = None) -> R:
-        """Blocks for the result. After a TimeoutError, it can be waited for again."""
+        """Blocks for the result. After a TimeoutError, `get` may be called again."""
         end = math.inf if timeout is None else time.monotonic() + timeout
         while not self._advance(native.WAIT_SECONDS_MAX, end):
             if time.monotonic() >= end:
@@ -147,7 +147,7 @@ class Future(Generic[R]):
                     del waker.waiting[token]
 
     def _advance(self, seconds: float, end: float = math.inf) -> bool:
-        """Takes replies until one is `seconds` late, and returns whether the result is known."""
+        """Takes replies, waiting up to `seconds` for each. Returns whether the result is known."""
         replies = self._replies
         while (known := len(replies.arrived)) < self._count:
             if self._fails_fast and replies.failure:
@@ -184,7 +184,7 @@ class _ThreadFuture(Future[R]):
 
 
 def in_thread(function: Callable[..., R], /, *args: object, **kwargs: object) -> Future[R]:
-    """Starts the function. Python would wait at exit for the threads of asyncio.to_thread."""
+    """Runs the function on a daemon thread. With asyncio.to_thread, Python would wait at exit."""
     done: concurrent.futures.Future[R] = concurrent.futures.Future()
     done.set_running_or_notify_cancel()
 
@@ -193,7 +193,7 @@ def in_thread(function: Callable[..., R], /, *args: object, **kwargs: object) ->
             done.set_result(function(*args, **kwargs))
         except Exception as error:
             done.set_exception(error)
-        except BaseException as error:  # It must not end the actor that awaits it.
+        except BaseException as error:  # A SystemExit must not end the awaiting actor.
             done.set_exception(RuntimeError(repr(error)))
 
     threading.Thread(target=run, daemon=True).start()
@@ -201,7 +201,7 @@ def in_thread(function: Callable[..., R], /, *args: object, **kwargs: object) ->
 
 
 class _Waker:
-    """Wakes the tasks of one event loop through one eventfd, without a thread for each."""
+    """Wakes the tasks of one event loop through one eventfd, without a thread for each call."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         fd = ctypes.c_int()
@@ -219,5 +219,6 @@ class _Waker:
                     news.set_result(None)
 
 
-# By the loop's id. A loop holds its waker as a reader, so closing it frees the descriptor.
+# The waker of each event loop, by the loop's id. Only the loop holds its waker, so closing the loop
+# frees the waker's descriptor.
 _wakers: weakref.WeakValueDictionary[int, _Waker] = weakref.WeakValueDictionary()

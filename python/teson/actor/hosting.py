@@ -29,8 +29,14 @@ _thread = threading.local()
 
 
 class HostedActor:
-    """One actor. If any of its methods is async, all run on an event loop with a second thread,
-    so that its tasks go on between messages."""
+    """One actor of this process, with the user's object and the methods of its endpoints.
+
+    A synchronous actor's methods run on the thread that delivers its messages. If any method is
+    async, all methods run on an event loop in a second thread, so that background tasks go on
+    between messages.
+
+    A `port` is the runtime's handle for the reply to one call. A broadcast has no port.
+    """
 
     def __init__(
         self, instance: ActorInstance, class_name: str, endpoints: tuple[str, ...]
@@ -49,7 +55,8 @@ class HostedActor:
         self._background = _BackgroundTasks(f"{instance.name} (rank {instance.rank.rank})")
         self._supervising: asyncio.Lock | None = None
         self._takes_port: set[int] = set()
-        self._unanswered: dict[int, int | None] = {}  # the calls of explicit ports, by their keys
+        # The open calls of endpoints with an explicit response port, by the key of that Port.
+        self._unanswered: dict[int, int | None] = {}
 
     @property
     def name(self) -> str:
@@ -68,19 +75,19 @@ class HostedActor:
         self._send_self(_INIT, (arguments, len(arguments)))
 
     def report(self, failure: MeshFailure) -> None:
-        """Has `__supervise__` called: at the next await, or else between messages. Any thread."""
+        """Schedules `__supervise__` for the next await or message. Any thread may call this."""
         if self._loop:
             self._start_task(self._run_async(_SUPERVISE, (b"", (failure,), {}), None, None))
         else:
             self._send_self(_SUPERVISE, message.encode_call("__supervise__", b"", (failure,), {}))
 
     def fail(self, reason: str) -> None:
-        """Ends the actor as a failure, after the message that it is handling. Any thread."""
+        """Ends the actor as a failure, after its current message. Any thread may call this."""
         self._failure = self._failure or reason
         self._send_self(_FAIL, (b"", 0))
 
     def handle(self, endpoint: int, data: memoryview, port: int | None) -> str | None:
-        """Returns the report of an exception, if there was one."""
+        """Handles one message. Returns the report of the endpoint's exception, if it raised one."""
         if self._failure:
             self._refuse(port)
             return self._failure
@@ -238,13 +245,13 @@ class HostedActor:
     def _raised(self, endpoint: int, error: BaseException, port: int | None) -> str:
         where = f"{self.name}.{self._names[endpoint]} (rank {self._instance.rank.rank})"
         raised = Raised.of(error, where)
-        # Others, such as SystemExit, end the actor even if somebody waits for the reply.
+        # Other exceptions, such as SystemExit, end the actor even if a caller waits for the reply.
         if port and isinstance(error, (Exception, asyncio.CancelledError)):
             _answer(port, raised)
             return raised.report
         if not self._failure:
             self._failure = raised.report
-            # An owner that is stopping this actor, or is ending, is no longer told.
+            # The owner gets no report while it stops this actor or ends, so the failure is printed.
             services.warn(raised.report.partition("\n")[0])
             # The runtime ends the actor by itself only if a broadcast fails within `handle`.
             is_concurrent = getattr(self._methods.get(endpoint), "is_concurrent_endpoint", False)
@@ -317,15 +324,15 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
         try:
             loop.run_forever()
         except BaseException:
-            # A background task has called sys.exit(). Without its loop, the actor would hang.
+            # A background task has called sys.exit(). Without a loop, the actor would hang.
             traceback.print_exc()
             os._exit(1)
 
 
 def handle(actor: int, endpoint: int, address: int, size: int, port: int | None) -> None:
     if endpoint == _INIT:
-        # Otherwise ctypes makes a thread state for each message, which is slow and loses
-        # thread-local data.
+        # This keeps one Python thread state for the actor's life. Otherwise ctypes would make a
+        # state for each message, which is slow and loses thread-local data.
         ctypes.pythonapi.PyGILState_Ensure()
         _thread.is_pinned = True
     if report := hosted[actor].handle(endpoint, MEMORY[address : address + size], port):

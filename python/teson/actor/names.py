@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Callable, TypeVar
 
-# A proc imports the main script under this name, so that its `__main__` guard holds. It is the
-# name that multiprocessing uses, so the workers of an actor's DataLoader find its classes too.
+# A proc imports the main script under this name, so the code under a `__main__` guard does not run.
+# multiprocessing uses the same name, so an actor's DataLoader workers find the script's classes.
 MAIN_IN_PROC = "__mp_main__"
 
 _stored_names: dict[type, str] = {}
@@ -15,7 +15,7 @@ C = TypeVar("C", bound=type)
 
 
 def stored_as(name: str) -> Callable[[C], C]:
-    """Gives a class a fixed name in stored values, so that it can be moved and renamed."""
+    """Gives a class a fixed name in stored values, so that the class can be moved or renamed."""
 
     def register(cls: C) -> C:
         _stored_names[cls], _stored_classes[name] = name, cls

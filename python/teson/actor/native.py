@@ -9,7 +9,7 @@ from ctypes import c_bool, c_char_p, c_double, c_int64, c_size_t, c_uint32, c_ui
 from typing import Any, Callable
 
 PACKAGE = pathlib.Path(__file__).absolute().parent.parent
-# Python runs signal handlers only between calls, so long waits are made of such short ones.
+# Python runs signal handlers only between calls, so no native call waits longer than this.
 WAIT_SECONDS_MAX = 0.05
 
 _CALLBACKS = (

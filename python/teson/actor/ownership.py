@@ -1,4 +1,4 @@
-"""The supervision tree, as a pure function from events to what must be done."""
+"""The supervision tree. It only decides, and the Controller sends the reports and the stops."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from .errors import MeshFailure
 
-# (proc, actor). The actor PROC stands for the process itself.
+# An address is (proc, actor). The actor number PROC stands for the process itself.
 Address = tuple[int, int]
 PROC = 0
 
@@ -20,7 +20,7 @@ class _Member(NamedTuple):
 
 
 class Ownership:
-    """Knows the owner of every living proc and actor. `root` lives for ever."""
+    """Knows the owner of every living proc and actor. `root` is the main program's address."""
 
     def __init__(self, root: Address) -> None:
         self._root = root
@@ -35,7 +35,7 @@ class Ownership:
                 self._members[proc, actor] = _Member(owner, mesh, name, rank)
 
     def remove(self, addresses: Iterable[Address]) -> list[Address]:
-        """Forgets these and all below them. Returns those that have lost their owner."""
+        """Forgets these addresses and all below them. Returns the addresses that lost an owner."""
         orphans: list[Address] = []
         ended = set(addresses)
         while ended:
@@ -49,9 +49,9 @@ class Ownership:
     def fail(
         self, address: Address, cause: str
     ) -> tuple[list[tuple[Address, MeshFailure]], list[Address]]:
-        """Returns whom to tell what, and the orphans.
+        """Returns each owner with its report, and the orphans that must be stopped.
 
-        A dead proc is reported as the failure of each actor in it, or as its own if it had none.
+        A dead proc is reported once for each of its actors, or once for itself if it had no actor.
         """
         if address not in self._members:
             return [], []

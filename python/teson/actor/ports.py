@@ -12,14 +12,14 @@ from .errors import Raised
 
 R = TypeVar("R")
 
-# What takes the encoded values of each open port of this process. None may block.
+# For each open port of this process, the function that takes its values. No sink may block.
 sinks: dict[int, Callable[[bytes], None]] = {}
 keys = itertools.count()
 
 
 @dataclasses.dataclass(frozen=True)
 class Port(Generic[R]):
-    """The sending end of a channel, or the reply to a call. It can be sent to other actors."""
+    """The sending end of a channel, or the reply to a call. A port can be sent to any actor."""
 
     _proc: int
     _key: int
@@ -30,7 +30,7 @@ class Port(Generic[R]):
         self._post(obj)
 
     def exception(self, obj: Exception) -> None:
-        """Has the receiver raise this exception."""
+        """Makes the receiver raise this exception."""
         self._post(dataclasses.replace(Raised.of(obj, "the sender"), is_wrapped=False))
 
     def _post(self, value: object) -> None:

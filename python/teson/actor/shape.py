@@ -142,12 +142,12 @@ class Region(NamedTuple):
 
 @dataclasses.dataclass(unsafe_hash=True, repr=False)
 class Mesh(Explained):
-    """Meshes are values, so they can be compared and sent."""
+    """The base class of all meshes. A mesh is a value, so it can be compared and sent to actors."""
 
     _region: Region
 
     def slice(self: M, **indices: int | builtins.slice) -> M:
-        """Returns a part of the mesh. An index drops its dimension, and a slice keeps it."""
+        """Returns a part of the mesh. An integer drops its dimension, and a slice keeps it."""
         return dataclasses.replace(self, _region=self._region.select(indices))
 
     def flatten(self: M, name: str) -> M:
@@ -172,7 +172,7 @@ class Mesh(Explained):
 
     @property
     def _labels(self) -> list[str]:
-        """Monarch's examples use this."""
+        """Returns the names of the dimensions. Monarch's examples use this private name."""
         return self.extent.labels
 
     def size(self, dim: str | Sequence[str] | None = None) -> int:

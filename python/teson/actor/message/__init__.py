@@ -1,7 +1,7 @@
 """Encodes the messages of actors, which are pickles.
 
-The runtime authenticates a message before `decode` sees it (teson/actor/dynamic.h). Nothing
-that is stored, or that training sends, passes through here.
+The runtime authenticates a message before `decode` sees it (teson/actor/dynamic.h). Checkpoints
+and the traffic of training never pass through this package.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any, cast
 
 from ..arrays import Message, to_bytes
 
-# Scalars need no cloudpickle.
+# Plain pickle is enough for these types.
 _SCALARS = frozenset({type(None), bool, int, float, str})
 _NONE = pickle.dumps(None)
-# Making a pickler takes longer than a small message does.
+# Picklers are reused, since making a pickler takes longer than sending a small message.
 _idle_picklers: collections.deque[Any] = collections.deque(maxlen=8)
 _SMALL_BYTES_MAX = 1024
 _NAMES_GLOBAL = ord(pickle.STACK_GLOBAL)
@@ -24,14 +24,17 @@ _NAMES_GLOBAL = ord(pickle.STACK_GLOBAL)
 
 @functools.cache
 def _picklers() -> Any:
-    """`teson launch` imports this package for its codec, and works without cloudpickle."""
+    """Imports cloudpickle late: `teson launch` needs only codec.py, and works without it."""
     from . import script_globals
 
     return script_globals
 
 
 def encode(value: object, subject: str = "the result") -> Message:
-    """The message may point into the value's tensors. `subject` names the value in a TypeError."""
+    """Returns a message, which may point into the memory of the value's tensors.
+
+    `subject` names the value in the TypeError for a value that cannot be pickled.
+    """
     if value is None:
         return _NONE, len(_NONE)
     if type(value) in _SCALARS:
@@ -50,7 +53,7 @@ def encode(value: object, subject: str = "the result") -> Message:
 def encode_call(
     name: str, part: bytes, args: tuple[object, ...], kwargs: dict[str, Any]
 ) -> Message:
-    """`part` is the encoded Region that is called, or empty for the whole mesh."""
+    """Encodes a call. `part` is the pickled Region that is called, or empty for the whole mesh."""
     if _SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
         data = pickle.dumps((part, args, kwargs))
         return data, len(data)
@@ -62,7 +65,7 @@ def dumps(value: object, subject: str = "the value") -> bytes:
 
 
 def dumps_by_value(value: object, subject: str) -> bytes:
-    """If possible, the receiver need not import the script."""
+    """Copies the script's code into the message if possible, so the receiver need not import it."""
     return to_bytes(*_pickle(_picklers().pickling.Pickler(), value, subject))
 
 
@@ -74,7 +77,7 @@ def _pickle(pickler: Any, value: object, subject: str) -> Message:
     try:
         return cast(Message, pickler.encode(value))
     except Exception as first:
-        # The script's code may use a global that cannot be pickled, but that an import makes.
+        # The script's code may use a global that cannot be pickled, but that importing it creates.
         pickler = _picklers().MessagePickler()
         pickler.problem = repr(first)
         try:
@@ -88,7 +91,7 @@ def decode(data: bytes | memoryview) -> Any:
         small = bytes(data)
         if small == _NONE:
             return None
-        # Without this opcode, a pickle names no function, so it has neither imports nor tensors.
+        # Without this opcode, a pickle names no function, and so needs no imports or tensors.
         if _NAMES_GLOBAL not in small:
             return pickle.loads(small)
     return _picklers().pickling.load(memoryview(data))

@@ -1,7 +1,8 @@
 """cloudpickle, with large tensors and arrays outside the pickle.
 
-A message without any is a plain pickle. Otherwise it is a zero byte, the number of blocks and the
-size of each as little-endian 64-bit words, the blocks, and then the pickle.
+Each large tensor or array is a block of raw memory. A message without blocks is a plain pickle.
+Any other message has a zero byte, the number of blocks and the size of each block as little-endian
+64-bit words, the blocks, and then the pickle.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _is_own: weakref.WeakKeyDictionary[type, bool] = weakref.WeakKeyDictionary()
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Encodes one value, and another after `reset`."""
+    """Encodes one value at a time. Call `reset` before the next value."""
 
     def __init__(self) -> None:
         # The callbacks do not refer to `self`, since a cycle would keep large tensors alive.
@@ -68,10 +69,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 arguments, block = arrays.from_array(value)
                 return arrays.to_array, (_inline_if_small(block), *arguments)
         elif value is os.environ:
-            # After `from os import environ`, code means its own process. A copy would hold secrets.
+            # After `from os import environ`, code means the environment of the process that it runs
+            # in. A copy would also carry the sender's secrets.
             return getattr, (os, "environ")
         elif cls is arrays.Block:
-            # It arrives as a view of the message, which only the unpickler's callees may read.
+            # A block arrives as a view of the message, which is valid only during unpickling.
             buffer = pickle.PickleBuffer(arrays.MEMORY[value.address : value.address + value.size])
             self._blocks[id(buffer)] = value._replace(owner=(value.owner, buffer))
             return memoryview, (buffer,)
@@ -99,7 +101,7 @@ def _new_exception(cls: type[BaseException], args: tuple[object, ...]) -> BaseEx
 
 
 def _fill_class(cls: type, contents: Any) -> None:
-    """A class that comes home keeps its methods. Their copies would have stale globals."""
+    """Fills a received class, unless this process defined it: copied methods have stale globals."""
     set_state, state = contents
     if not _is_own.setdefault(cls, False):
         set_state(cls, state)
@@ -107,7 +109,8 @@ def _fill_class(cls: type, contents: Any) -> None:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        # This waits for a thread that is importing the package. Starting at a submodule would not.
+        # Importing the top-level package waits for another thread that is importing it. Importing
+        # a submodule would not wait.
         if module not in sys.modules:
             importlib.import_module(module.partition(".")[0])
         return super().find_class(module, name)

@@ -1,7 +1,8 @@
 """The program's own source code, as it was when the program began.
 
-A script that starts its actors under a `__main__` guard is imported by the procs that need it, so
-its top-level classes and functions travel by name. All other code of a script travels by value.
+If the script starts its actors under a `__main__` guard, procs import the script, and a message
+holds only the names of its top-level classes and functions. Otherwise cloudpickle copies their
+code into each message. Code that an import would not define is always copied.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MISSING = object()
 
 
 class Program(NamedTuple):
-    """What a proc learns with its first actor."""
+    """The program's source, which a proc receives with its first actor."""
 
     sources: dict[str, bytes]  # of the script and the modules beside it, by path
     path: str = ""  # of the script, if it can be imported
@@ -42,17 +43,17 @@ class Program(NamedTuple):
 class Outline(NamedTuple):
     """How the script's text uses global names."""
 
-    uses: dict[str, set[str]]  # for each name that an import binds: the names its statements use
+    uses: dict[str, set[str]]  # for each top-level name: the names that its definition uses
     rebound: set[str]  # bound under the guard, or by a function
     assigned: set[str]  # bound at the top level, other than by importing them
     patched: set[str]  # attributes such as Model.forward, bound under the guard or by a function
 
 
 program = Program({})
-# Code is loaded under this lock, since two threads that import parts of torch at once break it.
+# Code is loaded under this lock, since torch breaks if two threads import its parts at once.
 loading = threading.RLock()
 _needs_import = False
-_imported: types.ModuleType | None = None  # runpy may replace it in sys.modules
+_imported: types.ModuleType | None = None  # the script; runpy may replace it in sys.modules
 _importer: int | None = None
 
 
@@ -92,7 +93,7 @@ def capture() -> None:
 
 
 def adopt(captured: Program) -> None:
-    """Gives a proc the program, unless it has it."""
+    """Installs the program's source in a proc. Later calls do nothing."""
     global program, _needs_import
     if captured.sources and not program.sources:
         program = captured
@@ -151,14 +152,14 @@ def name_of(value: object) -> str | None:
 
 
 def is_imported(path: str) -> bool:
-    """Returns whether importing the script binds this path, and nothing else in the script does."""
+    """Returns whether importing the script binds this path, and no other code rebinds the path."""
     name = path.partition(".")[0]
     text = outline()
     return name in text.uses and name not in text.rebound and path not in text.patched
 
 
 def ensure_imported() -> None:
-    """The caller holds `loading`."""
+    """Imports the script into this proc, once. The caller holds the lock `loading`."""
     global _imported, _importer, _needs_import
     if not _needs_import:
         return

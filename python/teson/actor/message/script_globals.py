@@ -1,9 +1,13 @@
 """Sends the classes and functions of an imported script by name, with the globals that they use.
 
-Importing a script does not run the code under its guard, so the program's values of its globals,
-class attributes and default arguments must follow. Only the main process records them, and procs
-pass on what they have received. A proc assigns a value only when the program has changed it, so
-what its actors keep in globals survives later messages.
+A proc that imports the script does not run the code under the `__main__` guard. If that code sets
+`LR = args.lr`, the proc would still see the default. So a message that names a class or function
+also carries the program's values of the globals, class attributes and default arguments it uses.
+Each such value has a dotted path, such as "LR" or "Trainer.steps".
+
+Only the main process records values, and procs pass on what they have received. Each value has a
+version, which rises when the program changes the value. A proc assigns only newer versions, so what
+its actors keep in globals survives later messages.
 """
 
 from __future__ import annotations
@@ -25,18 +29,18 @@ from .. import arrays, services
 from ..services import warn
 from . import pickling, script
 
-# A larger value that the import also makes, such as a model or a data set, is left to the import.
+# A larger value, such as a model or a data set, is not sent if importing the script creates it.
 _IMPORTED_BYTES_MAX = 64 << 20
 _SCALARS = (type(None), int, float, str, bytes)
-# Values of these types cannot change what they pickle to, or are not worth keeping shared.
+# A value of these types never changes its pickle, or need not stay shared between two globals.
 _CONSTANTS = (*_SCALARS, types.ModuleType, types.BuiltinFunctionType, types.CodeType, enum.Enum)
 
 
 class _Global(NamedTuple):
     version: int
-    digest: bytes  # of the value's own pickle; empty if it has none
-    reaches: set[str]  # the paths that its code uses
-    data: bytes = b""  # a dict by path: the value, and the others that share objects with it
+    digest: bytes  # of the value's own pickle; empty if the value is not sent
+    reaches: set[str]  # the paths that the value's code uses
+    data: bytes = b""  # a pickled dict by path: the value, and all that share objects with it
     methods: frozenset[tuple[str, int]] = frozenset()  # see `_methods_of`
 
 
@@ -46,7 +50,7 @@ class _Pickled(NamedTuple):
     mutables: dict[int, object]
 
 
-# `script.loading` guards these.
+# The lock `script.loading` guards the variables below.
 _globals: dict[str, _Global] = {}
 _versions = itertools.count(1)
 # Values that need no second look while they stay bound, as `_identity` lists them.
@@ -56,7 +60,10 @@ _applied: dict[str, int] = {}
 
 
 class MessagePickler(pickling.Pickler):
-    """With `problem`, which says why pickling by value has failed, it names whatever it can."""
+    """Pickles a message. The definitions of a guarded script are pickled by name.
+
+    If a first attempt has failed, `problem` says why. The pickler then uses names wherever it can.
+    """
 
     problem = ""
 
@@ -80,7 +87,7 @@ class MessagePickler(pickling.Pickler):
 
 
 class _GlobalPickler(pickling.Pickler):
-    """Notes which globals the value's code uses, instead of copying them."""
+    """Pickles one global. Other globals that its code uses are listed in `reaches`, not copied."""
 
     def __init__(self, bytes_max: int = arrays.MESSAGE_BYTES_MAX) -> None:
         super().__init__()
@@ -226,7 +233,7 @@ def _record(examined: dict[str, _Pickled]) -> None:
 
 
 def _pack(name: str) -> tuple[int, bytes]:
-    """Returns the globals that this class or function reaches, after their highest version."""
+    """Returns the highest version and the pickle of the globals that a class or function uses."""
     is_main = services.own_proc == services.MAIN_PROC
     if name in _packed and not is_main:
         return _packed[name]
@@ -250,7 +257,7 @@ def _pack(name: str) -> tuple[int, bytes]:
 
 
 def warn_of_own_settings(cls: type) -> None:
-    """Names the settings of `cls` that an actor has changed here, since they do not travel."""
+    """Warns of each global of `cls` that this proc has changed, since such changes are not sent."""
     if name := script.name_of(cls):
         with script.loading:
             for path, sent in pickle.loads(_pack(name)[1]).items():
@@ -259,7 +266,7 @@ def warn_of_own_settings(cls: type) -> None:
 
 
 def _equals(path: str, sent: _Global) -> bool:
-    """Equal values may have different pickles, as sets do."""
+    """Compares with `==` too, since equal values, such as sets, may have different pickles."""
     with contextlib.suppress(Exception):
         copy = pickling.load(memoryview(sent.data))[path]
         is_alike = not _differs(path, sent._replace(digest=_pickle(path, copy).digest))
@@ -306,13 +313,16 @@ def _apply(received: dict[str, _Global]) -> None:
 
 
 def _may_be_per_proc(value: object) -> bool:
-    """Other values usually differ because the program has changed them in place."""
+    """Returns whether the user may expect a value for each proc, as of a host name or a seed."""
     is_generator = type(value).__module__.startswith(("random", "numpy.random"))
     return is_generator or isinstance(value, (*_SCALARS, os.PathLike))
 
 
 def _differs(path: str, wanted: _Global) -> bool:
-    """An equal value stays in place, since other objects of the import may refer to it."""
+    """Returns whether this process must replace its value.
+
+    An equal value is kept, since other objects of the imported script may refer to it.
+    """
     if wanted.digest and (value := script.stored_at(path)) is not script.MISSING:
         with contextlib.suppress(Exception):
             return _pickle(path, value).digest != wanted.digest

@@ -113,6 +113,20 @@ def test_a_job_that_is_refused_or_never_starts_is_explained(case):
         assert run.wait().status == 1 and "ended before its hosts joined" in run.text()
 
 
+def test_a_job_has_no_secret_and_is_cancelled_after_its_folder_was_removed(case):
+    with login_node(case, 1) as (slurm, programs):
+        body = """
+            import shutil
+            job = SlurmJob({"a": 1})
+            (variables,) = ask(job.state().a, lambda: open(f"/proc/{os.getppid()}/environ").read())
+            assert "SLURM_JOB_ID=" in variables and "my own secret" not in variables
+            shutil.rmtree(".monarch")
+            job.kill()
+        """
+        programs.run(body, TESON_JOB_SECRET="my own secret")
+        wait_for_an_empty_queue(slurm, programs)
+
+
 def test_nodes_without_the_folder_end_the_wait(case):
     with Slurm(2, case.folder, apart=case.folder / "apart") as slurm:
         with Programs(case, slurm.prefix, slurm.environment()) as programs:

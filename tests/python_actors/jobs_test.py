@@ -3,6 +3,8 @@
 import json
 import os
 import pickle
+import re
+import shlex
 import signal
 import stat
 import sys
@@ -189,10 +191,77 @@ def test_a_changed_specification_and_a_second_program_are_refused(programs):
     """
     refused = programs.run(rival, status=1)
     assert "only one program at a time" in refused and str(first.process.pid) in refused
+    loaded = programs.run(rival.replace('ProcessJob({"hosts": 1})', "job_load()"), status=1)
+    assert "only one program at a time" in loaded and "keeps running" in loaded
     (programs.case.folder / "go").touch()
     first.wait_text("pausing for end")
     assert pids_in(programs.run(rival)) == pids_in(first.text())
     assert len(programs.allocations()) == 1
+
+
+@slow
+def test_a_job_is_killed_after_its_folder_was_removed(programs):
+    programs.run("""
+        import shutil
+        job = ProcessJob({"hosts": 2})
+        job.state()
+        shutil.rmtree(".monarch")
+        assert job.active
+        job.kill()
+    """)
+    assert not processes(programs.case)
+
+
+@slow
+def test_an_allocation_is_cancelled_after_its_project_was_renamed(programs):
+    programs.run('os.mkdir("old"); os.chdir("old"); ProcessJob({"hosts": 1}).state()')
+    moved = (programs.case.folder / "old").rename(programs.case.folder / "new")
+    (folder,) = moved.glob(".monarch/allocations/*")
+    text = programs.teson_job("kill", f"new/../new/.monarch/allocations/{folder.name}")
+    assert text == f"cancelled ProcessJob {folder.name}\n" and not processes(programs.case)
+
+
+@slow
+def test_damaged_files_are_named_and_keep_no_other_allocation_running(programs):
+    body = 'ProcessJob({"hosts": 1}).state()'
+    programs.run(body)
+    (folder,) = programs.allocations()
+    (folder / "variables.json").write_text("")
+    assert "variables.json' is damaged; cancel the job" in programs.run(body, status=1)
+    (programs.case.folder / ".monarch/job_state.pkl").write_text("")
+    assert "cancel what `python -m teson.job` still lists" in programs.run(body, status=1)
+    first_in_order = folder.with_name("0")
+    first_in_order.mkdir(0o700)
+    (first_in_order / "job.json").write_text("")
+    text = programs.teson_job("kill", status=1)
+    assert "0/job.json' is damaged" in text and f"cancelled ProcessJob {folder.name}" in text
+    assert not processes(programs.case)
+
+
+@slow
+def test_the_printed_command_works_where_only_teson_run_finds_the_package(programs):
+    program = programs.write('ProcessJob({"hosts": 1}).state()')
+    text = programs.run_command(TESON, "run", program)
+    first, *words = shlex.split(re.search("To cancel it: (.*)", text)[1])
+    assert first == "teson"
+    assert "cancelled" in programs.run_command(TESON, *words, PYTHONPATH="")
+    assert not processes(programs.case)
+
+
+@slow
+def test_a_loaded_job_has_the_settings_of_its_last_program(programs):
+    for health in "observe", "ignore":
+        programs.run(f'ProcessJob({{"hosts": 1}}, health="{health}").state()')
+        text = programs.run('print("saved", job_load().dumps())')
+        assert f'"health": "{health}"' in line(text, "saved")
+    assert len(programs.allocations()) == 1
+
+
+def test_a_working_directory_without_room_for_the_files_is_explained(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ".monarch").touch()  # Permissions would not stop root.
+    for request in ProcessJob({"a": 1}).apply, ProcessJob({"a": 1}).state:
+        raised(OSError, request, "a working directory that you can write to")
 
 
 @slow
@@ -273,7 +342,8 @@ def test_every_job_class_takes_the_hosts_of_the_command_line(programs):
         pods.add_mesh("a", 2, image_spec=ImageSpec("image"))
         local = LocalJob(["own"])
         assert agents(local.state().own) == everyone[:1]
-        for job in SlurmJob({"a": 2}, partition="gpu"), ProcessJob({"a": 2}), ssh, pods:
+        emulated = ProcessJob({"a": 2}, env={"A": "1"})
+        for job in SlurmJob({"a": 2}, partition="gpu"), emulated, ssh, pods:
             assert agents(job.state().a) == everyone[1:], job
             try:
                 SlurmJob({"more": 1}).state()
@@ -287,7 +357,8 @@ def test_every_job_class_takes_the_hosts_of_the_command_line(programs):
     ssh.write_text('#!/bin/sh\nSLURMD_NODENAME=$1 exec sh -c "$2"\n')
     ssh.chmod(0o755)
     options = "--hosts=a,b,c", "--listen=tcp:127.0.0.1:0"
-    programs.run_command(TESON, "run", *options, program, TESON_SSH=str(ssh))
+    text = programs.run_command(TESON, "run", *options, program, TESON_SSH=str(ssh))
+    assert re.findall(r"(\w+) of this (\w+) is ignored", text) == [("env", "ProcessJob")]
     programs.wait_until_nothing_is_left()
     assert not programs.allocations()
 
@@ -318,6 +389,13 @@ def test_a_kubernetes_job_prints_the_command_to_use(monkeypatch):
     ("make", "words"),
     [
         (lambda: ProcessJob({"a": 0}), "the hosts of mesh 'a': expected an integer from 1"),
+        (lambda: ProcessJob(2), "meshes: expected a dict"),
+        (lambda: SlurmJob(["a"]), "meshes: expected a dict"),
+        (lambda: ProcessJob({"a": 1}, env=["A=1"]), "env: expected a dict"),
+        (lambda: SlurmJob({"a": 1}, job_start_timeout="60"), "job_start_timeout: expected"),
+        (lambda: SlurmJob({"a": 1}, deep_check=["check"]), "deep_check: expected a string"),
+        (lambda: SlurmJob({"a": 1}, job_name=None), "job_name: expected"),
+        (lambda: SlurmJob({"a": 1}, slurm_args=["#SBATCH -p a"]), "slurm_args: expected options"),
         (lambda: ProcessJob({"a": 1}, spares=-1), "spares: expected"),
         (lambda: ProcessJob({"a": 1}, idle_timeout=0), "idle_timeout: expected"),
         (lambda: ProcessJob({"a": 1}, env={"A": 1}), "env: expected a string"),
@@ -344,3 +422,6 @@ def test_a_job_is_saved_as_json():
         loaded = job_loads(job.dumps())
         assert saved["kind"] == type(job).__name__ and type(loaded) is type(job)
         assert loaded.dumps() == job.dumps() and not loaded.active
+    checked = SlurmJob({"a": 1}, deep_check="burn-in", interface="ib0")
+    (saved,) = json.loads(job_loads(checked.dumps()).dumps())["jobs"]
+    assert saved["settings"] == {"deep_check": "burn-in", "interface": "ib0"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import sys
 import time
 from typing import Any, Callable
@@ -20,7 +19,7 @@ from .daemons import Processes, Ssh
 from .folder import Folder
 from .launcher import BATCH_VARIABLE, Launcher
 from .slurm import Slurm
-from .spec import Spec
+from .spec import Spec, tool_command
 
 _LAUNCHERS: dict[str, Callable[[Folder], Launcher]] = {
     "ProcessJob": Processes,
@@ -35,12 +34,20 @@ START_SECONDS_MAX = 600.0
 _CHECK_SECONDS_MIN, _CHECK_SECONDS_MAX = 1.0, 30.0
 
 
+class InUseError(RuntimeError):
+    """Another program is attached."""
+
+
 class Allocation:
     """A program has one such object for each folder. The caller locks."""
 
     def __init__(self, folder: Folder) -> None:
         self.folder = folder
         self.spec = folder.spec
+        if self.spec.kind not in _LAUNCHERS:
+            raise ValueError(
+                f"'{folder.path}' holds a {self.spec.kind!r}; expected one of {list(_LAUNCHERS)}"
+            )
         self._launcher = _LAUNCHERS[self.spec.kind](folder)
         self._wait: _Wait | None = None  # while it is attached
 
@@ -49,7 +56,7 @@ class Allocation:
 
     @property
     def kill_command(self) -> str:
-        return f"python -m teson.job kill {shlex.quote(str(self.folder.path))}"
+        return self.folder.kill_command
 
     @property
     def is_attached(self) -> bool:
@@ -78,7 +85,7 @@ class Allocation:
             )
         services.warn(
             f"requested {self} for {self.spec.meshes}. {life}.\n"
-            f"  To list such jobs: python -m teson.job\n  To cancel it: {self.kill_command}"
+            f"  To list such jobs: {tool_command()}\n  To cancel it: {self.kill_command}"
         )
 
     def is_running(self) -> bool:
@@ -118,7 +125,12 @@ class Allocation:
         }
         if gpus := self.spec.options.get("gpus_per_node"):
             request["gpus_per_node"] = gpus
-        result_of(controller().attach.call_one(request))
+        try:
+            result_of(controller().attach.call_one(request))
+        except RuntimeError as error:
+            if "is in use by" in str(error):
+                raise InUseError(str(error)) from None
+            raise
         self._wait = _Wait(self._launcher, settings.get("start_timeout"))
 
     def hosts(self) -> HostMesh | None:

@@ -75,6 +75,11 @@ class JobTrait:
             raise TypeError(explain("interface for further schedulers", alternative))
         if health is not None and health not in _HEALTH_MODES:
             raise ValueError(f"health: expected one of {_HEALTH_MODES}, found {health!r}")
+        for name, text in {"deep_check": deep_check, "interface": interface}.items():
+            if not isinstance(text, (str, type(None))):
+                raise TypeError(f"{name}: expected a string, found {text!r}")
+        if not isinstance(start_timeout, (int, float, type(None))):
+            raise TypeError(f"job_start_timeout: expected seconds, found {start_timeout!r}")
         if deep_check and health == "ignore":
             raise ValueError("health='ignore' turns deep_check off too; give health='observe'")
         settings = {
@@ -83,8 +88,8 @@ class JobTrait:
             "interface": interface,
             "start_timeout": start_timeout,
         }
+        spec.settings |= {name: value for name, value in settings.items() if value is not None}
         self._spec = spec
-        self._settings = {name: value for name, value in settings.items() if value is not None}
         self._key = secrets.token_hex(8)
         self._folder: str | None = None  # lets another program load a pickle of this object
 
@@ -164,7 +169,7 @@ class JobTrait:
 
     def _in_main(self, function: Callable[..., R], *args: Any) -> R:
         spec = copy.deepcopy(self._spec)
-        claim = holdings.Claim(self._key, spec, self._folder, self._settings, os.getcwd())
+        claim = holdings.Claim(self._key, spec, self._folder, os.getcwd())
         return in_main(function, claim, *args)
 
 

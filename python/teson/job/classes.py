@@ -74,12 +74,14 @@ class ProcessJob(JobTrait):
         idle_timeout: int = IDLE_SECONDS,
         health: str | None = None,
     ) -> None:
+        if not isinstance(env, (Mapping, type(None))):
+            raise TypeError(f"env: expected a dict of variables, found a {type(env).__name__}")
         for name, value in (env or {}).items():
             if not isinstance(name, str) or not re.fullmatch(r"[^=\0]+", name):
                 raise ValueError(f"env: expected a variable's name, found {name!r}")
             if not isinstance(value, str) or "\0" in value:
                 raise TypeError(f"env: expected a string without zero bytes for {name!r}")
-        spec = Spec("ProcessJob", dict(meshes), spares, idle_timeout, {"env": dict(env or {})})
+        spec = Spec("ProcessJob", meshes, spares, idle_timeout, {"env": dict(env or {})})
         super().__init__(spec, health=health)
 
 
@@ -169,7 +171,7 @@ class SlurmJob(JobTrait):
         if out_of_cluster or attach_to:
             alternative = "run the program on a login node, since the nodes connect to it"
             raise ValueError(explain("out_of_cluster and attach_to", alternative))
-        if not re.fullmatch(r"[^,/%\\\n]+", job_name):
+        if not isinstance(job_name, str) or not re.fullmatch(r"[^,/%\\\n]+", job_name):
             raise ValueError(f"job_name: expected a name without , / % or \\, found {job_name!r}")
         if gpus_per_node is not None and (type(gpus_per_node) is not int or gpus_per_node < 0):
             raise ValueError(
@@ -191,11 +193,15 @@ class SlurmJob(JobTrait):
             "account": account,
             "qos": qos,
         }
+        if slurm_args and not slurm_args[0].startswith("-"):
+            raise ValueError(
+                f"slurm_args: expected options such as '--constraint=h100', found {slurm_args[0]!r}"
+            )
         for name, value in options.items():
             for each in value if isinstance(value, list) else [value]:
                 if not isinstance(each, (str, int, type(None))) or "\n" in str(each):
                     raise ValueError(f"{name}: expected a number or a line of text, found {each!r}")
-        spec = Spec("SlurmJob", dict(meshes), spares, idle_timeout, options)
+        spec = Spec("SlurmJob", meshes, spares, idle_timeout, options)
         super().__init__(
             spec,
             health=health,

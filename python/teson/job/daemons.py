@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import functools
 import os
+import re
 import shlex
 import subprocess
 from typing import Callable, NamedTuple
@@ -19,11 +20,13 @@ _SSH_OPTIONS = """-oBatchMode=yes -oConnectTimeout=10 -oServerAliveInterval=5
 -oServerAliveCountMax=3""".split()
 _SSH_HAS_FAILED = 255
 # A process has no command line while it executes another program, as a starting agent does.
-_LIVES = "{runs} || {{ [ -e /proc/{pid}/task ] && sleep 1 && {runs}; }} || exit 1"
+_LIVES = "{runs} || {{ [ -e /proc/$pid/task ] && sleep 1 && {runs}; }} || exit 1"
+# This finds an agent whose folder was removed. The brackets keep the script from finding itself.
+_SEARCH = "grep -las '[/]{name}.--rank.{rank}.--' /proc/[0-9]*/cmdline | head -n 1 | cut -d/ -f3"
 _END = (
-    _LIVES + "; kill -INT {pid}; n=0; "
+    _LIVES + "; kill -INT $pid; n=0; "
     "while {runs} && [ $n -lt 100 ]; do sleep 0.1; n=$((n + 1)); done; "
-    "if {runs}; then kill -KILL {pid}; fi"
+    "if {runs}; then kill -KILL $pid; fi"
 )
 
 
@@ -72,10 +75,12 @@ class Daemons(Launcher):
         )
 
     def _about_agent(self, script: str, rank: int) -> str:
-        folder = shlex.quote(str(self.folder.path))
-        pid = f'"$(cat {folder}/host-{rank}.pid)"'
-        # A process number may have been reused, so the command line must name the folder.
-        return script.format(pid=pid, runs=f"grep -qsF {folder} /proc/{pid}/cmdline")
+        pid_file = shlex.quote(f"{self.folder.path}/host-{rank}.pid")
+        search = _SEARCH.format(name=re.sub(r"\W", ".", self.folder.name), rank=rank)
+        # A process number may have been reused, so the command line must name the folder. The
+        # folders above that one may have been renamed.
+        runs = f"grep -qsF {shlex.quote('/' + self.folder.name)} /proc/$pid/cmdline"
+        return f"pid=$(cat {pid_file} || {search}); " + script.format(runs=runs)
 
     def _run_everywhere(self, script_of: Callable[[int], str]) -> list[_Answer]:
         commands = [self._shell(name, script_of(rank)) for rank, name in enumerate(self._names())]

@@ -13,7 +13,7 @@ from typing import Any
 
 from teson.program import PROGRAM
 
-from .spec import Saved, Spec, decode, encode, write_private
+from .spec import Saved, Spec, decode, encode, make_folder, tool_command, write_private
 from .variables import digests
 
 ALLOCATIONS = ".monarch/allocations"
@@ -44,16 +44,27 @@ class Folder:
                 "its hosts; expected a folder of your own with mode 700"
             )
         record = self.path / "job.json"
-        self.spec = decode(record.read_bytes(), f"'{record}'")[0].spec
+        try:
+            self.spec = decode(record.read_bytes(), "")[0].spec
+        except ValueError:
+            raise ValueError(
+                f"'{record}' is damaged, or from another version of Tesón; remove its folder, and "
+                "cancel the job with scancel, or let its hosts end after their idle timeout"
+            ) from None
+        self._is_released = False  # This outlasts the removal of the folder.
 
     @staticmethod
     def create(parent: str, spec: Spec, is_batch: bool) -> Folder:
         path = pathlib.Path(parent, ALLOCATIONS, secrets.token_hex(4))
-        path.mkdir(mode=0o700, parents=True)
+        make_folder(path, 0o700)
         if is_batch:
             (path / "batch").touch()
         write_private(path / "job.json", encode([Saved(spec, str(path))]))
         return Folder(str(path))
+
+    @property
+    def kill_command(self) -> str:
+        return tool_command("kill", str(self.path))
 
     @property
     def is_batch(self) -> bool:
@@ -61,17 +72,21 @@ class Folder:
 
     @property
     def is_released(self) -> bool:
-        return (self.path / "released").exists() or not self.path.exists()
+        return self._is_released or (self.path / "released").exists()
 
     def mark_released(self) -> None:
+        self._is_released = True
         with contextlib.suppress(FileNotFoundError):
             (self.path / "released").touch()
             (self.path / "attachment").unlink()
 
     @property
     def handle(self) -> dict[str, Any]:
-        """Is empty until the launcher has set it."""
-        return self._read("handle.json")
+        """Is empty until the launcher has set it. A launcher can end its agents without it."""
+        try:
+            return self._read("handle.json")
+        except RuntimeError:
+            return {}
 
     def set_handle(self, **handle: object) -> None:
         write_private(self.path / "handle.json", json.dumps(handle).encode())
@@ -113,3 +128,7 @@ class Folder:
             return dict(json.loads((self.path / name).read_bytes()))
         except FileNotFoundError:
             return {}
+        except (TypeError, ValueError):
+            raise RuntimeError(
+                f"'{self.path / name}' is damaged; cancel the job with `{self.kill_command}`"
+            ) from None

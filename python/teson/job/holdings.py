@@ -22,10 +22,10 @@ from teson.actor.actor_mesh import controller
 from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
 
-from .allocation import Allocation
+from .allocation import Allocation, InUseError
 from .folder import Folder
 from .launcher import BATCH_VARIABLE
-from .spec import DEFAULT_JOB_PATH, Saved, Spec, decode, encode, write_private
+from .spec import DEFAULT_JOB_PATH, Saved, Spec, decode, encode, make_folder, write_private
 
 
 class Claim(NamedTuple):
@@ -34,7 +34,6 @@ class Claim(NamedTuple):
     key: str
     spec: Spec
     folder: str | None  # of the allocation with which it was saved
-    settings: dict[str, Any]  # as for Allocation.attach
     working_folder: str
 
 
@@ -59,6 +58,7 @@ _Holding = Union[Allocation, _Lease]
 _lock = threading.RLock()
 _holdings: dict[str, _Holding | None] = {}  # by key; None after a kill
 _allocations: dict[str, Allocation] = {}  # by folder
+_refused: set[str] = set()  # the keys of jobs whose hosts another program was using
 
 
 def command_line_count() -> int:
@@ -71,6 +71,7 @@ def command_line_count() -> int:
 def apply(claim: Claim, client_script: str | None) -> None:
     with _lock:
         if not _holding(claim):
+            _refused.discard(claim.key)
             _holdings[claim.key] = _request(claim, client_script, None)
 
 
@@ -86,6 +87,7 @@ def prepare_local_batch(claim: Claim) -> None:
 def prepare(claim: Claim, cache: str | None) -> None:
     """Finds or requests the job's hosts, and calls their agents."""
     with _lock:
+        _refused.discard(claim.key)
         holding = _holding(claim)
         if isinstance(holding, Allocation) and not holding.is_running():
             kill(claim)
@@ -95,11 +97,14 @@ def prepare(claim: Claim, cache: str | None) -> None:
             )
         holding = holding or _find_or_request(claim, cache)
         if isinstance(holding, Allocation):
-            holding.attach({**_run_options(), **claim.settings})
+            try:
+                holding.attach({**_run_options(), **claim.spec.settings})
+            except InUseError:
+                _refused.add(claim.key)
+                raise
             if cache and not holding.runs_this_program:
                 with _locked(cache):
-                    _remember(holding, cache)
-        # This comes last, so that a job that was refused cannot kill another program's hosts.
+                    _remember(holding, claim.spec, cache)
         _holdings[claim.key] = holding
 
 
@@ -136,6 +141,15 @@ def meshes(claim: Claim) -> dict[str, HostMesh] | None:
 def kill(claim: Claim) -> None:
     with _lock:
         holding = _holding(claim)
+        if isinstance(holding, Allocation) and claim.key in _refused:
+            # Programs kill their jobs in `finally`, which must not end another program's work.
+            services.warn(
+                f"{holding} keeps running, since another program was using it. To cancel it: "
+                f"{holding.kill_command}"
+            )
+            _holdings[claim.key] = None
+            _refused.remove(claim.key)
+            return
         if isinstance(holding, Allocation):
             holding.release()
         elif holding and holding.first is not None and process.is_running():
@@ -211,10 +225,11 @@ def _check_batch() -> None:
 def _request(claim: Claim, client_script: str | None, cache: str | None) -> _Holding:
     spec = claim.spec
     if not spec.meshes:
-        raise ValueError(f"this {spec.kind} has no meshes; call add_mesh first")
+        raise ValueError(f"this {spec.kind} has no meshes; give it some, or call add_mesh first")
     if client_script:
         _check_batch()
     if _is_leased(spec):
+        _warn_of_ignored_arguments(spec)
         return _Lease(spec, _first_free_host(spec) if command_line_count() else None, cache)
     folder = Folder.create(claim.working_folder, spec, bool(client_script))
     allocation = _allocations[str(folder.path)] = Allocation(folder)
@@ -222,12 +237,23 @@ def _request(claim: Claim, client_script: str | None, cache: str | None) -> _Hol
     if client_script:
         batch_cache = os.path.join(claim.working_folder, DEFAULT_JOB_PATH)
         with _locked(batch_cache):
-            _remember(allocation, batch_cache)
+            _remember(allocation, spec, batch_cache)
     elif cache:
-        _remember(allocation, cache)
+        _remember(allocation, spec, cache)
     allocation.start(client_script)
     _holdings[claim.key] = allocation
     return allocation
+
+
+def _warn_of_ignored_arguments(spec: Spec) -> None:
+    """Names the arguments that affect how procs run. Those that request hosts are moot."""
+    given = {**spec.options, **spec.settings}
+    for name in "env", "health", "deep_check", "interface":
+        if given.get(name):
+            services.warn(
+                f"{name} of this {spec.kind} is ignored, since `teson run` supplies the hosts; "
+                f"give that command --{name.replace('_', '-')}"
+            )
 
 
 def _leases() -> set[_Lease]:
@@ -286,11 +312,11 @@ def _read_cache(cache: str) -> list[Saved]:
         return []
 
 
-def _remember(allocation: Allocation, cache: str) -> None:
+def _remember(allocation: Allocation, spec: Spec, cache: str) -> None:
     """Puts the job last in the file. A new specification also removes jobs that have ended."""
-    own = Saved(allocation.spec, str(allocation.folder.path))
+    own = Saved(spec, str(allocation.folder.path))
     saved = _read_cache(cache)
-    if saved[-1:] == [own]:
+    if saved[-1:] == [own] and saved[-1].spec.settings == spec.settings:
         return
     is_known = any(job.spec == own.spec for job in saved)
 
@@ -306,7 +332,7 @@ def _remember(allocation: Allocation, cache: str) -> None:
 @contextlib.contextmanager
 def _locked(cache: str) -> Iterator[None]:
     """Keeps two programs that start together from both requesting hosts."""
-    os.makedirs(os.path.dirname(cache), exist_ok=True)
+    make_folder(os.path.dirname(cache))
     with open(f"{cache}.lock", "a") as file:
         # Attaching explains a file system without locks.
         with contextlib.suppress(OSError):

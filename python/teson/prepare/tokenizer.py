@@ -9,7 +9,7 @@ import json
 import secrets
 import struct
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Callable
 
 import tokenizers
 
@@ -45,7 +45,7 @@ class _Library:
         self._encode = loaded.encode
         self.decode = loaded.decode
         self.token_to_id = loaded.token_to_id
-        self.id_to_token = loaded.id_to_token
+        self.id_to_token: Callable[[int], Any] = loaded.id_to_token
 
     def encode(self, text: str) -> Any:
         try:
@@ -60,7 +60,8 @@ class _Library:
 def _keeps(normalizer: dict[str, Any] | None, word: str) -> bool:
     """Whether a normalizer leaves a word as it is. Release 1.0 runs one only in a tokenizer."""
     model = {"type": "WordLevel", "vocab": {"?": 0, word: 1}, "unk_token": "?"}
-    file = {"version": "1.0", "added_tokens": [], "normalizer": normalizer, "model": model}
+    file: dict[str, object] = {"version": "1.0", "added_tokens": []}
+    file.update(normalizer=normalizer, model=model)
     return bool(_Library(json.dumps(file)).encode(word).ids == [1])
 
 

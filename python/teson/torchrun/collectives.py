@@ -20,7 +20,8 @@ _SILENT_BACKEND = "fake"  # It never communicates.
 _RECORDER_SECONDS = 30
 _TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/link_check.py
 _DEFAULT_TIMEOUT_SECONDS = (600, 1800)  # the defaults of NCCL, and of gloo and most frameworks
-_BARRIER_SIZES = ([], [[1]])  # Older recorders show a barrier as an all-reduce of one element.
+# Older recorders show a barrier as an all-reduce of one element.
+_BARRIER_SIZES: tuple[list[list[int]], ...] = ([], [[1]])
 _SPINS = "a rank that hangs on its GPU counts as working; set --hang-timeout"
 
 Entry = dict[str, Any]  # one collective in a flight recorder's dump

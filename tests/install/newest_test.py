@@ -27,19 +27,22 @@ CHAT_MODEL = SOURCE / "tests/launch/scripts/chat_model.py"
 TRAINERS = ("trl", "peft", "torchdata", "tensorboard")
 TORCHRUN = ["python", "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
 WAITING = "--set=cluster.min_replicas=2"
+ALONE = "--set=cluster.replicas=1"
 
 
 def summary(user, name):
     return json.loads((user.folder / name / "summary.json").read_text())
 
 
-def keeps_its_weights(user, command, words, killed_step, replicas=("--replicas=2",), **variables):
+def keeps_its_weights(user, command, words, killed_step, shards=1):
     """A job that loses a worker ends with the weights of an undisturbed one."""
     kill = f"--inject=kill:replica=0,step={killed_step}"
-    said = user.job(command, "killed", *replicas, WAITING, kill, *words, **variables)
+    replicas = "--replicas=" if command == "launch" else "--set=cluster.replicas="
+    sharding = [f"--shards={shards}"] if shards > 1 else []
+    said = user.job(command, "killed", f"{replicas}2", *sharding, WAITING, kill, *words)
     assert "replica 0 failed" in said and summary(user, "killed")["steps_lost"] == 0, said
     shutil.rmtree(user.folder / "out", ignore_errors=True)
-    user.job(command, "calm", "--replicas=1", *words, **variables)
+    user.job(command, "calm", f"{replicas}1", *words)
     assert summary(user, "killed")["weights_sha256"] == summary(user, "calm")["weights_sha256"]
     return said
 
@@ -113,7 +116,7 @@ def test_train_survives_a_kill_and_resumes_from_a_bucket(case):
     user.run("teson", "init")
     keeps_its_weights(user, "train", ["job.toml", "--steps=20"], 10)
     with s3.serve(case.folder) as store:
-        words = ["job.toml", "--replicas=1", f"--set=checkpoint.dir={s3.URL}"]
+        words = ["job.toml", ALONE, f"--set=checkpoint.dir={s3.URL}"]
         user.job("train", "first", *words, "--steps=10", **store.environment)
         said = user.job("train", "second", *words, "--steps=20", **store.environment)
     assert "resumed from step 10 (s3://" in said, said
@@ -145,7 +148,7 @@ def test_train_fine_tunes_with_lora_and_exports(case):
     user = User(case, newest.for_fine_tuning())
     user.run("python", CHAT_MODEL)
     user.run("teson", "init", "job.toml", "--from=model", "--data=chats.jsonl")
-    user.job("train", "run", "job.toml", "--steps=2", "--replicas=1", "--set=lora.rank=2")
+    user.job("train", "run", "job.toml", "--steps=2", ALONE, "--set=lora.rank=2")
     user.run("teson", "export", "run", "export", "--merge")
     load = "from transformers import pipeline; print(pipeline('text-generation', 'export')('Hi'))"
     assert "generated_text" in user.run("python", "-c", load)
@@ -155,10 +158,8 @@ def test_train_fine_tunes_with_lora_and_exports(case):
 def test_trl_survives_a_kill_under_launch(case, kind, shards):
     user = User(case, newest.with_libraries(*TRAINERS))
     user.run("python", CHAT_MODEL)
-    words = ["--lanes=2", SCRIPTS / "trl_job.py", kind, "tensorboard"]
-    if shards > 1:
-        words[0] = "--lanes=4"
-    keeps_its_weights(user, "launch", words, 4, ["--replicas=2", f"--shards={shards}"])
+    words = [f"--lanes={2 * shards}", SCRIPTS / "trl_job.py", kind, "tensorboard"]
+    keeps_its_weights(user, "launch", words, 4, shards)
     assert (case.folder / "out/adapter_model.safetensors").exists()
 
 

@@ -27,6 +27,8 @@ constexpr Duration state_interval = std::chrono::seconds(2);
 constexpr Duration lost_interval = std::chrono::seconds(20);
 /// After this without a run an agent looks whether the first pod is lost.
 constexpr Duration run_gone = std::chrono::seconds(20);
+/// How long the pods of a Job with a result are awaited.
+constexpr Duration leftover_pods_wait = std::chrono::seconds(60);
 /// For clocks that differ.
 constexpr int late_seconds = 30;
 
@@ -56,6 +58,13 @@ Result<std::string> state_of(const std::string& run) {
 bool has_ended(std::string_view state) {
   return state.empty() || state.find("Complete") != state.npos ||
          state.find("Failed") != state.npos;
+}
+
+/// Kubernetes knows a Job's result at once, but ends the Job only when all its pods are gone. A pod
+/// on a lost node never goes.
+bool has_result(std::string_view state) {
+  return has_ended(state) || state.find("SuccessCriteriaMet") != state.npos ||
+         state.find("FailureTarget") != state.npos;
 }
 
 /// The first pod in its newest life: "NAME PHASE", and what it waits for. Empty: there is none yet.
@@ -199,7 +208,7 @@ std::unique_ptr<Scheduler> kubernetes_scheduler(std::string job) {
 
 Result<bool> has_kubernetes_job(const std::string& name, const std::string& digest) {
   TESON_TRY(const std::string state, state_of(name));
-  if (has_ended(state)) return false;
+  if (has_result(state)) return false;
   TESON_TRY(
       const std::string found,
       kubectl({"get", "job", name, "--output=jsonpath={.metadata.annotations.teson/digest}"}));
@@ -236,6 +245,7 @@ Result<void> follow_kubernetes_job(const std::string& job, const std::stop_token
     told = news;
   };
   std::string shown;  // the pod whose log was
+  Instant undecided_at = now();
   for (Instant look = now(); !stop.stop_requested(); std::this_thread::sleep_for(stop_interval)) {
     if (now() < look) continue;
     look = now() + state_interval;
@@ -246,21 +256,25 @@ Result<void> follow_kubernetes_job(const std::string& job, const std::stop_token
       tell((!state ? state : pod).error().message);
       continue;
     }
+    if (!has_result(*state)) undecided_at = now();
+    const bool is_over = has_ended(*state) || now() > undecided_at + leftover_pods_wait;
     const std::string name = pod->substr(0, pod->find(' '));
     const bool is_new = !name.empty() && name != shown && pod->find(" Pending") == pod->npos;
     if (is_new && !shown.empty()) tell_if_out_of_memory(shown);
     if (is_new || pod->find(" Running") != pod->npos) {
       if (show_log(name, is_new ? "--tail=20" : "--since=1s", stop)) {
         shown = name;
+        undecided_at = now();
         continue;
       }
       if (stop.stop_requested()) break;
       tell(fmt::format("no log of pod '{}' for now", name));
-      if (!has_ended(*state)) continue;
+      if (!is_over) continue;
     }
-    if (!has_ended(*state)) {
+    if (!is_over) {
       tell(pod->empty() ? fmt::format("Job {}, no pod yet", *state) : "pod " + *pod);
-    } else if (state->find("Complete") != state->npos) {
+    } else if (state->find("Complete") != state->npos ||
+               state->find("SuccessCriteriaMet") != state->npos) {
       return {};
     } else {
       return fail(ErrorKind::failed,

@@ -3,7 +3,7 @@
     kubelet.py NODE ADDRESS API_SERVER FOLDER
 
 It runs in the network of its node, whose address all pods there share. FOLDER holds the API server's certificate, its token, and what pods
-write: claims/NAME for a PersistentVolumeClaim. Names of pods are known through /etc/hosts, where a real cluster has a name server.
+write: claims/NAME for a PersistentVolumeClaim. Each pod's /etc/hosts has exactly the names that the cluster's DNS would resolve for it.
 
 If FOLDER has a file `podman`, with the command that starts a container, then pods are real containers of their images.
 """
@@ -44,6 +44,7 @@ done
 mkdir $root/run $root/proc
 mount -t proc none $root/proc
 mount --bind "$folder/hosts" $root/etc/hosts
+[ ! -e /etc/nsswitch.conf ] || mount --bind "$folder/nsswitch.conf" $root/etc/nsswitch.conf
 for volume in $volumes; do mkdir -p "$root${volume#*=}"; mount --bind "${volume%%=*}" "$root${volume#*=}"; done
 exec chroot $root sh -c 'cd "$0" && exec "$@"' "$@"
 """
@@ -55,6 +56,31 @@ def now():
 
 def ipv6_of(address):
     return f"2001:db8::{address.rpartition('.')[2]}"
+
+
+def dns_records(pods, services, namespace):
+    """The lines of /etc/hosts for the pods that DNS resolves in `namespace`, under each name that the search list completes.
+
+    A pod has a record only through a headless Service that is named like its subdomain and selects it. Its bare hostname never has one.
+    """
+    headless = {(each["metadata"]["namespace"], each["metadata"]["name"]): each["spec"] for each in services if each["spec"].get("clusterIP") == "None"}
+    lines = []
+    for pod in pods:
+        meta, spec, status = pod["metadata"], pod["spec"], pod["status"]
+        service = headless.get((meta["namespace"], spec.get("subdomain")))
+        if not service or "hostname" not in spec or not status.get("podIP") or status["phase"] != "Running":
+            continue
+        is_selected = service.get("selector") and service["selector"].items() <= meta.get("labels", {}).items()
+        is_ready = "deletionTimestamp" not in meta and any(each["type"] == "Ready" and each["status"] == "True" for each in status.get("conditions", []))
+        if not is_selected or not (is_ready or service.get("publishNotReadyAddresses")):
+            continue
+        short = f"{spec['hostname']}.{spec['subdomain']}"
+        names = [f"{short}.{meta['namespace']}{domain}" for domain in (".svc.cluster.local", ".svc", "")]
+        names += [short] if meta["namespace"] == namespace else []
+        # A name has addresses of its Service's families only.
+        addresses = [status["podIP"], *([ipv6_of(status["podIP"])] if "IPv6" in service["ipFamilies"] else [])]
+        lines += [f"{address} {' '.join(names)}\n" for address in addresses]
+    return "".join(lines)
 
 
 class Api:
@@ -92,9 +118,15 @@ class Container:
         self.folder = kubelet.folder / "pods" / self.name
         self.folder.mkdir(parents=True, exist_ok=True)
         self.log = self.folder / f"log-{spec['name']}"
-        self.own_names = f"127.0.0.1 localhost\n{kubelet.address} {pod['spec'].get('hostname', self.name)}\n"
+        own = pod["spec"].get("hostname", self.name)
+        if "subdomain" in pod["spec"]:
+            own = f"{own}.{pod['spec']['subdomain']}.{pod['metadata']['namespace']}.svc.cluster.local {own}"
+        self.own_names = f"127.0.0.1 localhost\n{kubelet.address} {own}\n"
         if kubelet.is_dual_stack:
-            self.own_names += f"{ipv6_of(kubelet.address)} {pod['spec'].get('hostname', self.name)}\n"
+            self.own_names += f"{ipv6_of(kubelet.address)} {own}\n"
+        self.namespace = pod["metadata"]["namespace"]
+        # No name reaches this machine's name server, nor a module such as myhostname.
+        (self.folder / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
         if not (self.folder / "hosts").exists():
             (self.folder / "hosts").write_text(self.own_names)
         environment = {"HOSTNAME": pod["spec"].get("hostname", self.name),
@@ -334,14 +366,9 @@ class Kubelet:
             for pod in pods:
                 if pod["spec"].get("nodeName") == self.node:
                     self.look_at(pod)
-            # A name has addresses of its Service's families only.
-            services = self.api.ask("GET", "/api/v1/services")["items"] if self.is_dual_stack else []
-            dual = {service["metadata"]["name"] for service in services if "IPv6" in service["spec"]["ipFamilies"]}
-            names = "".join(f"{address} {pod['spec']['hostname']}.{pod['spec']['subdomain']}\n" for pod in pods
-                            if pod["status"].get("podIP") and pod["status"]["phase"] == "Running" and "subdomain" in pod["spec"]
-                            for address in [pod["status"]["podIP"], *([ipv6_of(pod["status"]["podIP"])] if pod["spec"]["subdomain"] in dual else [])])
+            services = self.api.ask("GET", "/api/v1/services")["items"]
             for container in self.containers.values():
-                container.write_names(names)
+                container.write_names(dns_records(pods, services, container.namespace))
             time.sleep(LOOK_SECONDS)
 
 

@@ -112,7 +112,7 @@ Result<std::vector<std::string>> given_options(std::map<std::string, std::string
     return unsupported("--check, --resume, --hang-timeout or --replicas with --resume-check=off",
                        "they need its hooks, so give --resume-check=warn");
   if (values["check"] == "1" && !values["replicas"].empty())
-    return unsupported("--check with --replicas", "the state that torchft restores is not checked");
+    return unsupported("--check with --replicas", "torchft would heal the restarted group");
   if (parse_number<int>(values["snapshots"]) &&
       (values["resume-check"] == "off" || !values["replicas"].empty()))
     return unsupported("--snapshots with --replicas or --resume-check=off",

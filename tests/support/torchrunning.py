@@ -1,10 +1,13 @@
 """Starts `teson torchrun`, and the real torchrun, for the tests."""
 
+import contextlib
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
+from pathlib import Path
 
 import pytest
 from harness import HANG_SECONDS, SOURCE, TESON, Run
@@ -12,6 +15,7 @@ from interpreter import PYTHON
 from launching import ENVIRONMENT
 
 SCRIPTS = SOURCE / "tests/torchrun/scripts"
+PROGRAMS = SOURCE / "tests/torchrun/programs"
 DDP = SCRIPTS / "ddp.py"
 TWO = ["--nproc-per-node", 2]
 LIBRARIES = SCRIPTS / "libraries.py"
@@ -73,6 +77,17 @@ def torchrun(case, *words, python=PYTHON, **variables):
     return done.stdout + done.stderr
 
 
+def pids_of_group(folder, group):
+    """Returns the ranks of a torchft group that work in this folder, on any emulated host."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            variables = (entry / "environ").read_bytes().split(b"\0")
+            if b"REPLICA_GROUP_ID=%d" % group in variables and (entry / "cwd").samefile(folder):
+                found.append(int(entry.name))
+    return sorted(found)
+
+
 def weights(text):
     found = sorted(re.findall(r"weights \d \w{64}", text))
     assert len(found) == 2, text
@@ -84,6 +99,30 @@ def needs(library):
     if not (BUILD / "frameworks" / library).exists():
         pytest.skip(f"{library} is not installed (tools/setup --soak-tools)")
     return {"PYTHONPATH": BUILD / "frameworks", "DS_ACCELERATOR": "cpu", "HF_HOME": "hf"}
+
+
+def install(name):
+    """Returns the variables with which the program's own libraries go before the tests'."""
+    frameworks = needs("lightning")["PYTHONPATH"]
+    wanted = PROGRAMS / f"{name}.txt"
+    folder = BUILD / "programs" / name
+    installed = folder / wanted.name
+    if not installed.exists() or installed.read_text() != wanted.read_text():
+        shutil.rmtree(folder, ignore_errors=True)
+        words = [PYTHON, "-m", "pip", "install", "--no-deps", "--no-compile", "--target", folder]
+        if name == "megatron":
+            words += ["--python-version=3.12", "--only-binary=:all:", "--ignore-requires-python"]
+        done = subprocess.run([*words, "-r", wanted], capture_output=True, text=True)
+        if done.returncode:
+            pytest.skip(f"{name} cannot be installed: {done.stderr[-300:]}")
+        shutil.copy(wanted, installed)
+    shared = f":{frameworks}" if name in ("litgpt", "torchtitan") else ""
+    return {
+        "PYTHONPATH": f"{PROGRAMS}:{folder}{shared}",
+        "PYTHONDONTWRITEBYTECODE": "",  # pip has compiled nothing.
+        "KILL": 1,
+        "HF_HUB_OFFLINE": 1,
+    }
 
 
 def write_titans_data(case):

@@ -1,21 +1,24 @@
 """`teson torchrun` with torchft's groups, and with an elastic number of nodes."""
 
 import os
+import re
 import signal
 
 import pytest
-from harness import wait_until
+from harness import SOURCE, wait_until
 from namespaces import Cluster
 from torchrunning import (
     DDP,
     ENDLESS,
     LIBRARIES,
+    MATCHES,
     SCRIPTS,
     TWO,
     command,
     expect,
     free_port,
     needs,
+    pids_of_group,
     start,
     weights,
     write_titans_data,
@@ -24,6 +27,8 @@ from torchrunning import (
 pytestmark = pytest.mark.soak
 
 GROUPS = [SCRIPTS / "groups.py", "${replica_id}"]
+HABITS = ["--replicas=2", "--set=cluster.min_replicas=2", SCRIPTS / "titan_habits.py"]
+EXAMPLE = SOURCE / "examples/torchrun/torchft_train.py"
 
 
 @pytest.fixture
@@ -86,7 +91,7 @@ def test_only_the_failed_group_restarts_and_starting_over_is_stopped(case):
     run = start(case, "--replicas=2", "--resume=resume", *GROUPS)
     last = trains_with(run, 2) + 20
     (case.folder / f"last{last}").touch()
-    first, second = weights(expect(run, 0, "by torchft's count").text())
+    first, second = weights(expect(run, 0, "weights and optimizer state match").text())
     assert first == second and run.summary()["steps"] == last, run.text()
     expect(start(case, "--replicas=2", DDP, "out", name="ddp"), 2, "uses torchft")
 
@@ -138,6 +143,52 @@ def test_a_late_group_does_not_end_the_export_of_another(case):
     assert expect(run, 0, "only 1 of 2 groups").summary()["steps"] == last
     unused = start(case, "--replicas=2", "imports.py", "out", name="ddp")
     expect(unused, 2, "uses torchft")
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_a_resume_without_the_managers_step_is_located_by_the_weights(case):
+    run = expect(start(case, *HABITS, "resume"), 0, f"resumed from step 20 ({MATCHES}")
+    assert run.summary()["steps"] == 40 and "differ" not in run.text(), run.text()
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_groups_that_load_no_weights_are_stopped(case):
+    expect(start(case, *HABITS, "forgets"), 1, "wrong resume: the script started over")
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_groups_that_train_apart_do_not_complete(case):
+    # The first update makes the weights differ, and step 2 begins with them.
+    first = "at step 2, the weights of groups 0 and 1 differ on rank 0. Training goes on"
+    run = expect(start(case, *HABITS, "apart"), 1, first, "the groups have trained apart")
+    assert run.summary()["status"] == "failed" and run.summary()["steps"] == 40
+    (case.folder / "state.pt").unlink()
+    meant = expect(start(case, "--audit-groups=off", *HABITS, "apart", name="meant"), 0)
+    assert "differ" not in meant.text()
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+@pytest.mark.parametrize("words", [["ddp"], ["local_sgd"], ["diloco"], ["diloco", "--fragments=2"]])
+def test_the_example_loses_one_group_and_is_repeated_without_a_false_alarm(case, words):
+    job = ["--replicas=2", EXAMPLE, "--commits=1000000", "--algorithm", *words]
+    run = start(case, *job)
+    trains_with(run, 2)
+    for pid in pids_of_group(case.folder, 1):
+        os.kill(pid, signal.SIGKILL)
+    run.wait_step(rejoined(run, 1) + 25)
+    run.process.terminate()
+    expect(run, 1, "compares the groups' weights")
+    again = start(case, *job)
+    wait_until(lambda: events(again, "resumed") or again.process.poll(), 300, again.text)
+    trains_with(again, 2)
+    again.process.terminate()
+    resume = re.search(rf"resumed from step (\d+) \({MATCHES}", expect(again, 1).text())
+    assert resume and int(resume[1]) % 20 == 0, again.text()
+    assert "differ" not in run.text() + again.text()
 
 
 def test_groups_leave_bad_hosts_and_a_missing_one_is_not_awaited(case):

@@ -1,18 +1,13 @@
 """Public programs from PyPI lose a rank after step 13, and resume from their save of step 10."""
 
 import re
-import shutil
 import signal
-import subprocess
 
 import pytest
-from harness import SOURCE
-from interpreter import PYTHON
-from torchrunning import BUILD, MATCHES, TWO, expect, needs, start, torchrun, weights
+from torchrunning import BUILD, MATCHES, PROGRAMS, TWO, expect, install, start, torchrun, weights
 
 pytestmark = pytest.mark.soak
 
-PROGRAMS = SOURCE / "tests/torchrun/programs"
 RESUMES = {
     "litgpt": "--resume=true",
     "megatron": "",
@@ -22,30 +17,6 @@ RESUMES = {
     "trainer_4_46": "",
     "ultralytics": "{out/train*/weights/last.pt}",
 }
-
-
-def install(name):
-    """Returns the variables with which the program's own libraries go before the tests'."""
-    frameworks = needs("lightning")["PYTHONPATH"]
-    wanted = PROGRAMS / f"{name}.txt"
-    folder = BUILD / "programs" / name
-    installed = folder / wanted.name
-    if not installed.exists() or installed.read_text() != wanted.read_text():
-        shutil.rmtree(folder, ignore_errors=True)
-        words = [PYTHON, "-m", "pip", "install", "--no-deps", "--no-compile", "--target", folder]
-        if name == "megatron":
-            words += ["--python-version=3.12", "--only-binary=:all:", "--ignore-requires-python"]
-        done = subprocess.run([*words, "-r", wanted], capture_output=True, text=True)
-        if done.returncode:
-            pytest.skip(f"{name} cannot be installed: {done.stderr[-300:]}")
-        shutil.copy(wanted, installed)
-    shared = f":{frameworks}" if name in ("litgpt", "torchtitan") else ""
-    return {
-        "PYTHONPATH": f"{PROGRAMS}:{folder}{shared}",
-        "PYTHONDONTWRITEBYTECODE": "",  # pip has compiled nothing.
-        "KILL": 1,
-        "HF_HUB_OFFLINE": 1,
-    }
 
 
 @pytest.mark.parametrize("name", RESUMES)

@@ -1,4 +1,4 @@
-"""Adapts Lightning, torchtitan, Megatron-LM and torchft. hf_trainer.py adapts transformers.
+"""Adapts Lightning, torchtitan and Megatron-LM. transformers and torchft have files of their own.
 
 An adapter makes its framework resume from its own checkpoints, and save on request. Lightning is
 never asked to save, since it repeats an epoch's data after a save within that epoch. A *stage* is
@@ -159,11 +159,8 @@ def _ignore_titans_positions(saves: Saves, module: Any) -> None:
     """Ignores the data loader's state, which torchtitan saves at every step under torchft."""
 
     def save_position(plain: Original, self: Any, *args: Any, **keywords: Any) -> None:
-        saves.ignores_writes = True
-        try:
+        with saves.ignoring_writes():
             plain(self, *args, **keywords)
-        finally:
-            saves.ignores_writes = False
 
     for name, manager in inspect.getmembers(module, inspect.isclass):
         if manager.__module__ == module.__name__ and "_ft_save" in vars(manager):
@@ -241,60 +238,9 @@ def _adapt_megatron(saves: Saves, module: Any) -> None:
         return should_exit
 
 
-def _adapt_torchft(saves: Saves, module: Any) -> None:
-    job = saves.link.job
-
-    @functools.cache
-    def host_store() -> Any:
-        """Hosts the store that torchft expects from torchrun's agent."""
-        shared = {"is_master": True, "multi_tenant": True, "wait_for_workers": False}
-        return module.TCPStore(job.address, job.port, **shared)
-
-    @patches.TORCHFT.wrap("torchft.manager:Manager.__init__")
-    def init(plain_init: Original, *args: Any, **keywords: Any) -> None:
-        saves.steps.has_manager = True
-        if job.rank == 0:
-            saves.link.guarded(host_store)
-        plain_init(*args, **keywords)
-
-    def should_commit(plain_should_commit: Original, self: Any, *args: Any, **keywords: Any) -> Any:
-        if commits := plain_should_commit(self, *args, **keywords):
-            saves.link.guarded(saves.steps.on_torchft_commit, self.current_step())
-        else:
-            saves.link.guarded(saves.steps.on_torchft_abort, self.errored())
-        return commits
-
-    if job.options["replicas"]:
-        patches.TORCHFT.wrap("torchft.manager:Manager.should_commit")(should_commit)
-
-
-def _let_torchft_survive(saves: Saves, module: Any) -> None:
-    """Keeps a replica group alive when another group dies in the middle of a step.
-
-    After a failed all-reduce, the communication hook of torchft 0.2 has no future to return, and
-    raises an exception in every surviving group.
-    """
-    if not saves.link.job.options["replicas"]:
-        return
-
-    @patches.TORCHFT.wrap("torchft.ddp:DistributedDataParallel._comm_hook")
-    def hook(plain_hook: Original, state: Any, bucket: Any) -> Any:
-        try:
-            return plain_hook(state, bucket)
-        except (AssertionError, AttributeError):  # The step's later buckets raise the latter.
-            if not state.errored():
-                raise
-        # The manager knows of the error, and will not commit these gradients.
-        future = module.torch.futures.Future()
-        future.set_result(bucket.buffer())
-        return future
-
-
 ADAPTERS: dict[str, Callable[[Saves, Any], object]] = {
     "torch._functorch._aot_autograd.autograd_cache": CompileCaches,
     "megatron.training.training": _adapt_megatron,
-    "torchft.ddp": _let_torchft_survive,
-    "torchft.manager": _adapt_torchft,
     "lightning.pytorch.trainer.trainer": _adapt_lightning,
     "pytorch_lightning.trainer.trainer": _adapt_lightning,
     "lightning.fabric.connector": _let_lightning_launch,

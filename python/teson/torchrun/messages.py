@@ -252,6 +252,15 @@ class Step(RankReport):
 
 
 @dataclass
+class Committed(RankReport):
+    """The weights that must be equal in all groups after a commit; see group_audit.h."""
+
+    quorum: int
+    torchft_step: int
+    weights: int
+
+
+@dataclass
 class Sample(RankReport):
     """A full sample of one unit's weights and optimizer state, as described in samples.h."""
 
@@ -551,6 +560,7 @@ class Job(Prepare, Start):
     """All that a node knows of its attempt. Each connected Python gets a copy."""
 
     ranks: int  # the number of processes that this node launches
+    own_address: str  # the address at which the job's other nodes reach this node
     folder: str  # the working directory
     attempt_began_ns: int
     rank: int = 0  # the rank of the launched process from which this Python descends

@@ -72,7 +72,7 @@ LIGHTNING = Dependency(
 _MANAGER = "save= load= _should_save= _find_load_step _flattened_model_states_sd folder="
 TITAN = Dependency(
     "torchtitan",
-    "0.2 to 0.4",
+    "0.2 to 0.5",
     {
         "torchtitan.components.checkpoint:CheckpointManager": f"{_MANAGER} _ft_save=",
         "torchtitan.components.checkpointer.base:BaseCheckpointManager": _MANAGER,
@@ -112,10 +112,13 @@ TORCHFT = Dependency(
     "torchft",
     "0.2",
     {
-        "torchft.manager:Manager": "__init__= should_commit=",
+        "torchft.manager:Manager": "__init__= start_quorum= should_commit= self._quorum_id "
+        "_manager_state_dict= _apply_pending_state_dict=",
+        "torchft.checkpointing.http_transport:HTTPTransport": "address=",
         "torchft.ddp:DistributedDataParallel": "_comm_hook=",
     },
-    purpose="Hosts its store, counts its commits, and keeps a group alive when another dies.",
+    purpose="Hosts its store, has it publish the node's address, counts its commits, and keeps a "
+    "group alive when another dies.",
 )
 # The launchers are patched only in the process that reads their options, before any rank starts.
 ACCELERATE = Dependency(

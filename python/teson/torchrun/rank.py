@@ -15,8 +15,9 @@ from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
-from teson.torchrun import frameworks, hf_trainer, messages, patches, writers
+from teson.torchrun import frameworks, hf_trainer, messages, patches, torchft_adapter, writers
 from teson.torchrun.channel import NODE_VARIABLE
+from teson.torchrun.group_steps import GroupSteps
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import FileAccesses
 from teson.torchrun.saves import Saves
@@ -43,12 +44,14 @@ def attach(site_folder: str) -> None:
     if link.rank == 0:
         FileAccesses(link)
 
-    saves = _saves = Saves(link, Steps(link))
+    steps = GroupSteps(link) if link.job.options["replicas"] else Steps(link)
+    saves = _saves = Saves(link, steps)
     adapters: dict[str, Callable[..., Any]] = {
         "torch": _adapt_torch,
         "transformers.trainer": hf_trainer.adapt,
         **writers.ADAPTERS,
         **frameworks.ADAPTERS,
+        **torchft_adapter.ADAPTERS,
     }
     AfterImport(
         {name: functools.partial(link.guarded, adapt, saves) for name, adapt in adapters.items()}

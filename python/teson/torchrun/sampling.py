@@ -131,10 +131,19 @@ def _state_of(optimizer: Optimizer, parameters: list[Tensor]) -> list[object]:
     return [value for each in parameters for value in optimizer.state.get(each, {}).values()]
 
 
+def _watched(optimizer: Optimizer) -> list[Tensor]:
+    every = [each for each in trained(parameters_of(optimizer)) if each.numel()]
+    return every[:: len(every) // _SPOT_TENSORS | 1]
+
+
+def spot_weights(optimizer: Optimizer) -> list[Tensor]:
+    """Samples a few evenly spaced parameters."""
+    return sample(_watched(optimizer))
+
+
 def spot_sample(optimizer: Optimizer) -> Spot:
     """Samples a few evenly spaced parameters, and their optimizer state."""
-    every = [each for each in trained(parameters_of(optimizer)) if each.numel()]
-    watched = every[:: len(every) // _SPOT_TENSORS | 1]
+    watched = _watched(optimizer)
     return Spot(sample(watched), sample(_state_of(optimizer, watched)))
 
 

@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Callable
@@ -59,6 +60,7 @@ class Save:
     first_file: str = ""  # the first file that was written after the export
     reported: set[str] = field(default_factory=set)
     state: sampling.State | None = None  # the digests of the saved state, once it is sampled
+    sampled_after: int = 0  # Steps.updates_within_steps at that time
     listing: dict[str, float] | None = None  # the likely folders' contents at the export
     has_weights: bool = False  # Scripts export an optimizer alone to read its learning rate.
     is_in_background: bool = False
@@ -101,6 +103,15 @@ class Saves:
             return None
         with self._lock, file_events.muted():
             return self.link.guarded(method, *arguments)
+
+    @contextlib.contextmanager
+    def ignoring_writes(self) -> Iterator[None]:
+        """What a library exports or writes within this block is no checkpoint."""
+        self.ignores_writes = True
+        try:
+            yield
+        finally:
+            self.ignores_writes = False
 
     def is_idle(self) -> bool:
         """Whether writes need no attention, as while a new run caches its data."""
@@ -145,6 +156,7 @@ class Saves:
         if is_one_of_many and not has_weights:
             return None
         save.paths.append(path)
+        self._sample(save)
         self._report(save, begins=True)
 
         def end(has_succeeded: bool) -> None:
@@ -225,8 +237,10 @@ class Saves:
             self.link.send(messages.Moved(source=source, target=target))
 
     def _sample(self, save: Save) -> None:
-        if not save.state and threading.current_thread() is self._trainer and save is self._present:
+        is_due = not save.state or save.sampled_after != self.steps.updates_within_steps
+        if is_due and threading.current_thread() is self._trainer and save is self._present:
             save.state = self.steps.state()
+            save.sampled_after = self.steps.updates_within_steps
             self.steps.sample_all()
 
     def _report(self, save: Save, begins: bool = False, replaces: str = "") -> None:

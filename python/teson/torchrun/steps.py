@@ -35,9 +35,6 @@ _SAMPLED_RANKS_MAX = 64  # The controller stores every full sample, so not all r
 _ROUND_STEPS = 16  # as in resume_check.cpp
 # Once a script has left its state alone between so many steps, we sample only after each update.
 _STEADY_STEPS = 256
-# The wait for the resume check is bounded, since another rank's first step may need this rank.
-_VERDICT_SECONDS = 600
-_ABORTS_BEFORE_WARNING = 5
 
 
 @dataclass(eq=False)
@@ -96,8 +93,7 @@ class Steps:
 
     def __init__(self, link: Link) -> None:
         self.count = 0  # the steps that this process has made
-        # Whether the script has made a torchft Manager. torchtitan imports torchft even without.
-        self.has_manager = False
+        self.updates_within_steps = 0  # counts the updates that are no steps, as under LocalSGD
         self.on_step: list[Callable[[], None]] = []  # called just before a step is reported
         self._link = link
         self.passes = Passes(link, self._on_model)
@@ -112,7 +108,6 @@ class Steps:
         self._last_time: float | None = None
         self._has_optimizer = False
         self._hand_written: Any = None
-        self._aborts = 0  # the steps that torchft has aborted since its last commit
 
     def install(self) -> None:
         from torch.optim.optimizer import (
@@ -125,10 +120,11 @@ class Steps:
         after = observer(self._link, self._after_update)
 
         @patches.STEPS.wrap("torch.optim:Optimizer.__init__")
-        def init(plain_init: Original, *args: Any, **keywords: Any) -> None:
-            self._has_optimizer = True
-            self._hand_written = None
-            plain_init(*args, **keywords)
+        def init(
+            plain_init: Original, optimizer: Optimizer, /, *args: Any, **keywords: Any
+        ) -> None:
+            plain_init(optimizer, *args, **keywords)
+            self._link.guarded(self._on_optimizer, optimizer)
 
         @patches.STEPS.wrap("torch.nn:Module.load_state_dict")
         def load_state_dict(plain_load: Original, *args: Any, **keywords: Any) -> Any:
@@ -162,7 +158,7 @@ class Steps:
             known = _by_id(optimizer)
             for unit in (each for each in units.values() if not each.is_wrapper):
                 parameters = [known[each] for each in unit.parameter_ids if each in known]
-                if sample := self._full_sample(unit, optimizer, parameters):
+                if sample := self._full_sample(unit.number, optimizer, parameters):
                     sample.is_of_snapshot = is_of_snapshot
                     self._link.send(replace(sample, step=self.count, is_saved=True))
         if not is_of_snapshot:
@@ -174,25 +170,9 @@ class Steps:
         if self._hand_written and update and self._digests(update.before) != self.state():
             self._after_update(self._hand_written)
 
-    def on_torchft_abort(self, error: Exception | None) -> None:
-        """Keeps the discarded passes out of the next step's loss."""
-        self.passes.end()
-        self._aborts += 1
-        if self._aborts == _ABORTS_BEFORE_WARNING and error:  # Other ranks may have the error.
-            cause = str(error).partition("\n")[0]
-            self._link.warn(
-                f"torchft has aborted {self._aborts} steps in a row, and keeps trying. Check that "
-                f"the groups can reach each other. The last error: {cause}"
-            )
-
-    def on_torchft_commit(self, step: int) -> None:
-        """Reports a step. With --replicas, torchft's commits count instead of updates."""
-        self._aborts = 0
-        self._link.join(Claim.TRAINS)
-        self._report(replace(self.passes.fingerprint(), torchft_step=step, by="torchft"))
-        self.passes.end()
-        if self.count == 1:  # A restarted group must not run ahead of the groups that it joins.
-            self._link.wait_for_verdict(_VERDICT_SECONDS)
+    def _on_optimizer(self, optimizer: Optimizer) -> None:
+        self._has_optimizer = True
+        self._hand_written = None
 
     def _on_model(self, model: Module) -> bool:
         """Returns whether the script has no optimizer, so that every model call must be watched."""
@@ -207,12 +187,7 @@ class Steps:
         return True
 
     def _before_update(self, optimizer: Optimizer) -> None:
-        if not self._link.job.options["replicas"]:
-            self._update = self._begin_update(optimizer)
-        elif self._unit_of(optimizer, sampling.parameters_of(optimizer)) and not self.has_manager:
-            text = "--replicas needs a script that uses torchft; its groups would each train alone"
-            self._link.send(messages.Refused(text=text))
-            self._link.wait_for_verdict(_VERDICT_SECONDS)
+        self._update = self._begin_update(optimizer)
 
     def _begin_update(self, optimizer: Optimizer) -> Update | None:
         """Takes the samples that are due before an update. Returns None for a fake update."""
@@ -233,7 +208,7 @@ class Steps:
             self._round = Round(self.count)  # The script may have loaded its checkpoint just now.
         is_due = self._is_in_round() and unit not in self._round.sampled
         if is_due or (is_pending and unit.is_new):
-            update.sample = self._full_sample(unit, optimizer, parameters)
+            update.sample = self._full_sample(unit.number, optimizer, parameters)
         return update
 
     def _unit_of(self, optimizer: Optimizer, parameters: list[Tensor]) -> Unit | None:
@@ -319,12 +294,12 @@ class Steps:
             self._link.send(replace(update.sample, step=self._round.step, is_shared=is_shared))
 
     def _full_sample(
-        self, unit: Unit, optimizer: Optimizer, parameters: list[Tensor]
+        self, unit: int, optimizer: Optimizer, parameters: list[Tensor]
     ) -> messages.Sample | None:
         """Samples every parameter of a unit. Returns None on a large job's unsampled ranks."""
         if self._link.rank % math.ceil(self._link.world_size / _SAMPLED_RANKS_MAX):
             return None
-        return self._link.guarded(sampling.full_sample, optimizer, parameters, unit.number)
+        return self._link.guarded(sampling.full_sample, optimizer, parameters, unit)
 
     def _digests(self, spot: sampling.Spot | None) -> sampling.State:
         return sampling.State(*(sampling.digest(parts, self._link.rank) for parts in spot or ()))

@@ -69,6 +69,15 @@ def _has_weights(saves: Saves, value: object) -> bool:
     return bool(trained) and len(found & trained) >= min(2, len(trained))
 
 
+def _has_optimizer(state: object) -> bool:
+    """Whether a state dict holds an optimizer, whose own `state_dict` may only return a cache."""
+    from torch.optim import Optimizer
+
+    return isinstance(state, Mapping) and any(
+        isinstance(each, Optimizer) for each in state.values()
+    )
+
+
 def _is_disk_full(error: Exception, folder: Path) -> bool:
     """Tries a write in `folder`, since `torch.save` reports a full disk like any other error."""
     if "No space left" in str(error) or os.strerror(errno.EDQUOT) in str(error):
@@ -207,6 +216,8 @@ def _watch_distributed(saves: Saves, module: Any) -> None:
             path in under_way and threading.current_thread() is not threading.main_thread()
         ):
             return plain(*args, **keywords)
+        if _has_optimizer(args[0] if args else keywords.get("state_dict")):
+            saves.observe(saves.on_export, Content.STATE)
         end = begin(saves, path)
         under_way.add(path)
 

@@ -146,6 +146,8 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
     attempt_.waiting_writes.emplace_back(now(), Write::read(message));
   } else if (kind == RankReport::returned) {
     if (attempt_.life.is_running() && !attempt_.first_returned) attempt_.first_returned = rank;
+  } else if (kind == RankReport::committed) {
+    audit(rank, message);
   } else if (kind == RankReport::blocked) {
     attempt_.stalls.on_blocked(rank);
   } else if (kind == RankReport::left) {
@@ -165,6 +167,25 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
     on_step(/*is_first=*/before == 0, message.real("seconds"));
   }
   answer_writes();
+}
+
+void GroupSupervisor::audit(int rank, JsonFields& message) {
+  if (option(run_.config, "audit-groups") == "off") return;
+  const auto torchft_step = message.whole<std::int64_t>("torchft_step");
+  const GroupAudit::Report report{.quorum = message.whole<std::int64_t>("quorum"),
+                                  .step = job_.progress.torchft_base + torchft_step,
+                                  .replica = replica_,
+                                  .rank = rank,
+                                  .weights = message.whole<std::uint64_t>("weights")};
+  if (!message.check()) return;
+  const bool had_compared = job_.audit.has_compared();
+  const auto difference = job_.audit.add(report);
+  if (!had_compared && job_.audit.has_compared())
+    run_.journal.show("teson compares the groups' weights after each commit");
+  if (difference)
+    run_.journal.warning(
+        fmt::format("{}. Training goes on, but the run fails if they still differ at its end. {}",
+                    *difference, GroupAudit::remedy));
 }
 
 void GroupSupervisor::on_step(bool is_first, double seconds) {

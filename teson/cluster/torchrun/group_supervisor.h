@@ -91,6 +91,7 @@ class GroupSupervisor {
   void begin_attempt();
   void on_node_report(int node, NodeReport kind, JsonFields& message);
   void on_rank_report(int node, int rank, RankReport kind, JsonFields& message);
+  void audit(int rank, JsonFields& message);
   void on_node_refusal(int node, const std::string& text);
   void prepare(int node);
   void survey();

@@ -41,6 +41,7 @@ struct JobProgress {
   std::set<std::int64_t> saved{};  ///< the steps of complete checkpoints since the last resume
   std::set<int> stepping{};        ///< the groups that have made a step, and still run
   std::set<int> members{};         ///< the groups of the current membership epoch
+  std::int64_t torchft_base = 0;   ///< the job's step minus that of the live groups' Managers
   std::uint64_t epoch = 0;
   std::uint64_t incarnation = 0;  ///< counts the starts from a checkpoint or from nothing
   std::map<int, RestartTimer> restart_timers{};  ///< by group; each step clears them

@@ -14,6 +14,45 @@ std::string started_over(const Save& save) {
                      save.step);
 }
 
+std::optional<Comparison> compare_at(const History& history, const Samples& samples,
+                                     std::int64_t step) {
+  return compare_samples(samples, history.samples_at(step), history.samples_at(0));
+}
+
+std::optional<std::int64_t> nearest_sampled_step(const History& history, const Samples& samples,
+                                                 std::int64_t presumed) {
+  std::optional<std::int64_t> nearest;
+  double least = 0;
+  for (auto each = history.samples.rbegin(); each != history.samples.rend(); ++each) {
+    const auto comparison =
+        each->first > 0 ? compare_at(history, samples, each->first) : std::nullopt;
+    if (!comparison) continue;
+    const bool wins_tie = comparison->distance == least && each->first == presumed;
+    if (nearest && comparison->distance >= least && !wins_tie) continue;
+    nearest = each->first;
+    least = comparison->distance;
+  }
+  return nearest;
+}
+
+// Returns a wrong landing if only some parameters or ranks have the weights of `step`.
+std::optional<Landing> partly_loaded(std::int64_t step, const Comparison& comparison) {
+  using enum Comparison::Finding;
+  for (const auto finding : {partial_weights, unloaded_weights}) {
+    if (!comparison.has(finding)) continue;
+    const int first = *comparison.ranks.begin();
+    const int faulty = comparison.first_rank.at(finding);
+    if (faulty == first)
+      return Landing{Landing::Kind::wrong_state, step,
+                     fmt::format("the script loaded only a part of the weights of step {}", step)};
+    return Landing{
+        Landing::Kind::wrong_state, step,
+        fmt::format("rank {} loaded the weights of step {}, but another rank did not: rank {}",
+                    first, step, faulty)};
+  }
+  return std::nullopt;
+}
+
 // Fingerprints cover all ranks and steps, but only a few parameters. Samples cover all parameters,
 // but exist only where the script has saved.
 class Locator {
@@ -34,8 +73,9 @@ class Locator {
     }
     return std::nullopt;
   }
-  std::optional<Comparison> compare_at(std::int64_t step) const;
-  std::optional<std::int64_t> nearest_sampled_step() const;
+  std::optional<Comparison> compare_at(std::int64_t step) const {
+    return torchrun::compare_at(history_, samples_, step);
+  }
   bool knows_layout() const;
   std::deque<Fingerprint> steps_after(std::int64_t step, bool needs_same_state) const;
   Landing match(std::int64_t step, const std::optional<Comparison>& comparison) const;
@@ -64,7 +104,7 @@ Landing Locator::locate() const {
       newest_step_with([&](State state) { return state.weights == loaded_.weights; });
   const bool never_changed = loaded_ == steps_.front().before;
   auto step = whole ? whole : weights;
-  if (!step || never_changed) step = nearest_sampled_step();
+  if (!step || never_changed) step = nearest_sampled_step(history_, samples_, presumed_);
   if (step == 0) return from_the_start();
   // With a learning rate that warms up from 0, the initial weights are also those of step 1.
   if (!whole && loaded_.weights == steps_.front().before.weights && step < presumed_)
@@ -89,24 +129,6 @@ Landing Locator::locate() const {
   if (is_comparable && landing.kind == wrong_state)
     return {doubtful, *step, "the ranks that saved have that state, but some other rank has not"};
   return landing;
-}
-
-std::optional<Comparison> Locator::compare_at(std::int64_t step) const {
-  return compare_samples(samples_, history_.samples_at(step), history_.samples_at(0));
-}
-
-std::optional<std::int64_t> Locator::nearest_sampled_step() const {
-  std::optional<std::int64_t> nearest;
-  double least = 0;
-  for (auto each = history_.samples.rbegin(); each != history_.samples.rend(); ++each) {
-    const auto comparison = each->first > 0 ? compare_at(each->first) : std::nullopt;
-    if (!comparison) continue;
-    const bool wins_tie = comparison->distance == least && each->first == presumed_;
-    if (nearest && comparison->distance >= least && !wins_tie) continue;
-    nearest = each->first;
-    least = comparison->distance;
-  }
-  return nearest;
 }
 
 // An elastic job may be back at an earlier size, with a checkpoint from another one.
@@ -146,17 +168,7 @@ std::deque<Fingerprint> Locator::steps_after(std::int64_t step, bool needs_same_
 
 Landing Locator::mismatch(std::int64_t step, const Comparison& comparison) const {
   if (!comparison.has_weights) return from_the_start();
-  for (const auto finding : {partial_weights, unloaded_weights}) {
-    if (!comparison.has(finding)) continue;
-    const int first = *comparison.ranks.begin();
-    const int faulty = comparison.first_rank.at(finding);
-    if (faulty == first)
-      return {wrong_state, step,
-              fmt::format("the script loaded only a part of the weights of step {}", step)};
-    return {wrong_state, step,
-            fmt::format("rank {} loaded the weights of step {}, but another rank did not: rank {}",
-                        first, step, faulty)};
-  }
+  if (auto wrong = partly_loaded(step, comparison)) return std::move(*wrong);
   // A pretrained model with a new head is similar too.
   if (comparison.has(similar_weights) && loaded_.optimizer == 0 && comparison.has(no_optimizer) &&
       (saved_ == nullptr || saved_->content == Save::Content::state))
@@ -233,6 +245,23 @@ Landing Locator::by_saving_rank() const {
           .is_unknown = true};
 }
 
+// The ranks of a torchft group have loaded weights that are related to those of `step`.
+Landing group_landing(std::int64_t step, const Comparison& comparison) {
+  using enum Landing::Kind;
+  using enum Comparison::Finding;
+  if (auto wrong = partly_loaded(step, comparison)) return std::move(*wrong);
+  if (comparison.has(similar_weights))
+    return {doubtful, step, "presumably; the weights are only near that step's"};
+  // A stop would gain nothing if the checkpoint lacks one optimizer, such as DiLoCo's outer one.
+  if (comparison.has(no_optimizer))
+    return {doubtful, step, "the weights match, but the state of an optimizer was not restored"};
+  if (comparison.has(other_optimizer))
+    return {doubtful, step, "the weights are that step's, but the optimizer state differs"};
+  if (!comparison.has(rounded)) return {checked, step, "weights and optimizer state match"};
+  return {
+      .step = step, .text = "the state is that step's, but rounded to 16 bits", .is_rounded = true};
+}
+
 }  // namespace
 
 Landing locate(const History& history, const std::map<int, Fingerprint>& ranks,
@@ -240,10 +269,20 @@ Landing locate(const History& history, const std::map<int, Fingerprint>& ranks,
   return Locator(history, ranks, samples).locate();
 }
 
-Landing locate_torchft(const History& history, std::int64_t step) {
-  if (const Save* saved = history.newest_complete_save(); saved != nullptr && step == 0)
-    return {Landing::Kind::starts_over, 0, started_over(*saved)};
-  return {Landing::Kind::unchecked, step, "by torchft's count; the state is not checked"};
+Landing locate_torchft(const History& history, std::int64_t counted, const Samples& samples) {
+  using enum Landing::Kind;
+  const Save* const saved = history.newest_complete_save();
+  const std::int64_t presumed = counted == 0 && saved != nullptr ? saved->step : counted;
+  const auto step = nearest_sampled_step(history, samples, presumed);
+  const auto comparison = step ? compare_at(history, samples, *step) : std::nullopt;
+  const bool is_exact = comparison && comparison->distance == 0;
+  // A group that has been healed, and has then lost its peers, is at a step without a save.
+  if (!is_exact && counted > 0 && !compare_at(history, samples, counted))
+    return {unchecked, counted, "by torchft's count; the state is not checked"};
+  if (comparison && comparison->has_weights) return group_landing(*step, *comparison);
+  if (saved == nullptr) return {doubtful, 0, "no complete checkpoint was seen"};
+  if (comparison) return {starts_over, 0, started_over(*saved)};
+  return {doubtful, presumed, "presumably; the state cannot be compared with the saved one"};
 }
 
 std::string refusal_of(const Landing& landing) {

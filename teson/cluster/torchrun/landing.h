@@ -34,9 +34,10 @@ struct Landing {
 /// state too.
 Landing locate(const History& history, const std::map<int, Fingerprint>& ranks,
                const Samples& samples = {});
-/// The resume point under torchft, which reports the step itself. The state is not checked, since
-/// the groups' states may differ, as with DiLoCo.
-Landing locate_torchft(const History& history, std::int64_t step);
+/// The resume point of a torchft group that has no peer to heal it. `counted` is the step by the
+/// Manager's count, or 0 if the Manager has begun anew, as torchtitan's does at each start. Only
+/// `samples` are compared, since the groups' states may differ between saves, as with DiLoCo.
+Landing locate_torchft(const History& history, std::int64_t counted, const Samples& samples);
 /// The error for a wrong landing, with its remedies.
 std::string refusal_of(const Landing& landing);
 

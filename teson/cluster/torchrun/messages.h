@@ -42,6 +42,7 @@ enum class RankReport : std::uint8_t {
   returned,     ///< its script has ended without an exception
   left,         ///< the process has ended
   step,         ///< read by Fingerprint::read
+  committed,    ///< read by GroupAudit
   sample,       ///< read by Sample::read
   write,        ///< read by Write::read: the rank is about to change files
   written,      ///< a known writer is done, or a path is known to hold the weights

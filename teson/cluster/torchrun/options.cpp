@@ -21,6 +21,9 @@ std::span<const Option> options() {
        "Nodes to train on, or MIN:MAX; further ones are spares. Default: 1, or all of --hosts"},
       {"replicas", "", "[1-9][0-9]{0,3}", "a number of groups",
        "Run a torchft script as so many groups of --nnodes, of which only a failed one restarts"},
+      {"audit-groups", "on", "on|off", "on or off",
+       "With --replicas, compare the groups' weights after each commit. off is for an algorithm "
+       "whose groups differ even then"},
       {"nproc-per-node", "1", "[1-9][0-9]{0,3}|gpu|xpu|cpu|auto", "a number, gpu, xpu, cpu or auto",
        "Ranks on each node"},
       {"max-restarts", "100", number, "a number", "Restarts after failures"},

@@ -126,7 +126,18 @@ bool Progress::is_verdict_due() const {
 
 Landing Progress::landing() const {
   const auto torchft_step = held_.front().torchft_step;
-  return torchft_step ? locate_torchft(history_, *torchft_step - 1) : check_.landing();
+  return torchft_step ? landing_of_group(*torchft_step - 1) : check_.landing();
+}
+
+Landing Progress::landing_of_group(std::int64_t torchft_step) const {
+  if (history_.steps.empty()) return {Landing::Kind::unchecked, torchft_step, "the run begins"};
+  const std::int64_t counted = job_.torchft_base + torchft_step;
+  // GroupAudit compares a healed group with its peers.
+  if (has_peers()) return {Landing::Kind::unchecked, counted, "healed by another group"};
+  Samples loaded;
+  for (const auto& [count, sample] : held_samples_)
+    if (!sample.is_saved) loaded.push_back(sample);
+  return locate_torchft(history_, torchft_step > 0 ? counted : 0, loaded);
 }
 
 Repetition::Start Progress::start() const {
@@ -143,6 +154,8 @@ Repetition::Start Progress::start() const {
 }
 
 void Progress::accept(const Landing& landing) {
+  if (!held_.empty() && held_.front().torchft_step)
+    job_.torchft_base = landing.step + 1 - *held_.front().torchft_step;
   std::erase_if(held_, [this](const Step& step) { return step.count <= check_.steps_before(); });
   base_ = landing.step - check_.steps_before();
   repeated_ = landing.repeated;
@@ -163,7 +176,8 @@ void Progress::commit(Step step) {
   const bool undoes = first_ && job_.saved.empty() && print.before == first_->before &&
                       print.before != steps.back().after;
   if (undoes) base_ = first_->step - step.count;
-  if (step.torchft_step) base_ = *step.torchft_step - step.count;  // torchft may heal at any step
+  // torchft may heal a group at any step.
+  if (step.torchft_step) base_ = job_.torchft_base + *step.torchft_step - step.count;
   print.step = *base_ + step.count;
   const bool restarts_job = undoes || (!first_ && (!has_peers() || print.step < steps.back().step));
   if (restarts_job) {

@@ -78,6 +78,7 @@ class Progress {
 
   /// Whether only the script's first save can tell if a repeated command is another experiment.
   bool awaits_output_folder() const;
+  Landing landing_of_group(std::int64_t torchft_step) const;
   void on_step(int rank, std::int64_t count, JsonFields& message);
   void on_sample(std::int64_t count, Sample sample);
   void commit(Step step);

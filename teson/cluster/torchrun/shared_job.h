@@ -8,6 +8,7 @@
 #include "teson/cluster/control/mesh_workers.h"
 #include "teson/cluster/control/parts.h"
 #include "teson/cluster/torchrun/coverage.h"
+#include "teson/cluster/torchrun/group_audit.h"
 #include "teson/cluster/torchrun/links.h"
 
 namespace teson::cluster::torchrun {
@@ -22,6 +23,7 @@ struct SharedJob {
   std::set<int> completed{};  ///< the groups whose ranks have all succeeded
   int stop_signal = SIGTERM;
   Coverage coverage{parts.context, progress};
+  GroupAudit audit{};
 };
 
 }  // namespace teson::cluster::torchrun

@@ -32,6 +32,37 @@ TEST(Torchrun, a_new_step_ends_a_streak_of_failures) {
   EXPECT_TRUE(streak.is_hopeless_after("OutOfMemoryError: 3 GiB", 6));
 }
 
+TEST(Torchrun, a_torchft_resume_is_located_by_the_weights_before_the_managers_count) {
+  using enum Landing::Kind;
+  const auto state = [](std::int64_t digest, std::uint64_t signs, std::int64_t optimizer) {
+    return Sample{.weights = {digest, digest, digest},
+                  .optimizer = {optimizer, optimizer, optimizer},
+                  .parameters = {digest},
+                  .signs = signs};
+  };
+  const History history{
+      .saves = {{.step = 20, .is_complete = true}},
+      .samples = {{0, {state(1, 0, 0)}}, {10, {state(2, 0, 7)}}, {20, {state(3, 0, 8)}}}};
+  struct Row {
+    Sample loaded;
+    std::int64_t counted;
+    Landing::Kind kind;
+    std::int64_t step;
+  };
+  for (const Row& row : std::vector<Row>{
+           {state(3, 0, 8), 0, checked, 20},
+           {state(2, 0, 7), 0, checked, 10},
+           {state(3, 0, 8), 20, checked, 20},
+           {state(3, 0, 0), 0, doubtful, 20},        // no optimizer state
+           {state(1, 0, 0), 0, starts_over, 0},      // the initial weights
+           {state(9, ~0ULL, 0), 0, starts_over, 0},  // other random weights
+           {state(1, 0, 0), 20, starts_over, 0},     // only the Manager was loaded
+           {state(9, 0, 9), 25, unchecked, 25}}) {   // healed by a group that has died since
+    const Landing landing = locate_torchft(history, row.counted, {row.loaded});
+    EXPECT_EQ(std::pair(landing.kind, landing.step), std::pair(row.kind, row.step)) << landing.text;
+  }
+}
+
 // Rank 1 lags behind rank 0 only because it waits for rank 2.
 TEST(Torchrun, a_pause_that_has_ended_before_is_not_reported_again) {
   Stalls stalls;

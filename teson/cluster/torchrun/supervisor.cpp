@@ -161,6 +161,10 @@ void JobSupervisor::end_if_complete() {
         "only {} of {} groups took part in the end; what only another one would write is missing",
         job_.completed.size(), groups_.size()));
   }
+  if (const auto difference = job_.audit.latest_difference())
+    return parts_.stops.end({.reason = fmt::format("the groups have trained apart: {}. {}",
+                                                   *difference, GroupAudit::remedy),
+                             .step = step});
   parts_.stops.end({.kind = job::EndKind::completed, .step = step});
 }
 

@@ -5,17 +5,14 @@ While there is a file broken, every step fails."""
 
 import os
 import signal
-import socket
 import sys
 import time
 from datetime import timedelta
 from pathlib import Path
 
 import torch
+import torchft
 from faults import print_weights
-
-socket.gethostname = lambda: os.environ["MASTER_ADDR"]  # torchft publishes it.
-import torchft  # noqa: E402
 
 group = os.environ["REPLICA_GROUP_ID"]
 assert sys.argv[1] == group and os.environ["NUM_REPLICA_GROUPS"] == "2"

@@ -1,7 +1,6 @@
 """libraries.py NAME FOLDER [CHECKPOINT] trains with a library, and saves after every fifth step."""
 
 import os
-import socket
 import sys
 from types import SimpleNamespace
 
@@ -139,7 +138,6 @@ def torchtitan():
     sys.modules["torchtitan.models.moe.kernels"] = SimpleNamespace(generate_permute_indices=None)
     factors = collectives._get_gradient_divide_factors  # Gloo has only the plain sum.
     collectives._get_gradient_divide_factors = lambda *args: factors(*args[:5], True)
-    socket.gethostname = lambda: os.environ["MASTER_ADDR"]  # torchft publishes it.
     from torchtitan.config import ConfigManager
     from torchtitan.models.llama3 import llama3_args
     from torchtitan.train import Trainer

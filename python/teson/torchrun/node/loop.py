@@ -184,6 +184,7 @@ class Node:
             **vars(self._prepared),
             **vars(order),
             ranks=self._size,
+            own_address=self._address,
             folder=os.getcwd(),
             attempt_began_ns=time.time_ns(),
         )

@@ -189,7 +189,8 @@ def test_torchtitan_loses_a_process_and_then_a_host_under_slurm(case):
         "--checkpoint.interval=100000",
         "--metrics.log_freq=1",
     ]
-    words += ["--metrics.disable_color_printing"]
+    words += ["--metrics.disable_color_printing", "--fault_tolerance.enable"]
+    words += ["--fault_tolerance.group_size=2", "--fault_tolerance.replica_id=${replica_id}"]
 
     def steps(group, text):
         found = re.findall(rf"\[group{group} 0\].* step: +(\d+) .*grad_norm: +(\S+)", text)

@@ -1,75 +1,7 @@
 """torchtitan's debug model for 25 steps, with a save after every tenth. It resumes by itself."""
 
-import importlib
-import sys
-from unittest.mock import MagicMock
-
-import made_up
 import shims
-import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
-from torch.distributed import distributed_c10d, fsdp, pipelining
-from torch.distributed.fsdp._fully_shard import _fsdp_collectives as collectives
-from torch.nn.attention import varlen
+import titan_on_cpus
 
-
-def write_data(folder):
-    made_up.write_texts(folder, 400)
-    vocabulary = {word: index for index, word in enumerate(["<s>", "</s>", *made_up.WORDS])}
-    tokenizer = Tokenizer(models.WordLevel(vocabulary))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.save(str(folder / "tokenizer.json"))
-    (folder / "tokenizer_config.json").write_text('{"bos_token": "<s>", "eos_token": "</s>"}')
-
-
-def causal_attention(query, key, value, *_, **__):
-    """Stands for a GPU kernel, and ignores where documents end."""
-    by_head = (tensor.transpose(0, 1) for tensor in (query, key, value))
-    mixed = torch.nn.functional.scaled_dot_product_attention(*by_head, is_causal=True)
-    return mixed.transpose(0, 1)
-
-
-def pose_as_newer_torch():
-    """torchtitan 0.4 is written for torch 2.15, but this job needs none of its new features."""
-    shard = fsdp.fully_shard
-
-    def shard_plain_tensors(module, *, mesh, dp_mesh_dims=None, **rest):
-        return shard(module, mesh=mesh["dp_shard"], **rest)
-
-    fsdp.fully_shard = shard_plain_tensors
-    policy = fsdp.MixedPrecisionPolicy
-    fsdp.MixedPrecisionPolicy = lambda param_dtype_override_fn=None, **rest: policy(**rest)
-    pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = object
-    torch.distributed.set_timeout = distributed_c10d._set_pg_timeout
-    torch._C._set_storage_data_ptr_access_error_msg = shims.do_nothing
-
-
-def tiny():
-    from torchtitan.components.checkpointer import CheckpointManager
-    from torchtitan.components.data.text_datasets import DATASETS
-    from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
-
-    DATASETS["c4_test"].source.load_dataset_kwargs["data_files"] = "data/train.json"
-    config = llama3_debugmodel(seq_len=16)
-    del config.model.layers[1:]
-    config.hf_assets_path = "data"
-    config.dump_folder = "out"
-    config.debug.seed = 1
-    config.training.steps = 25
-    config.training.num_tokens_per_microbatch_per_dp_rank = 32
-    config.training.mixed_precision_param = "float32"
-    config.checkpointer = CheckpointManager.Config(interval=10)
-    return config
-
-
-pose_as_newer_torch()
-shims.pose_as_accelerator()
-torch._utils._get_available_device_type = lambda: "cpu"
-varlen.varlen_attn = causal_attention
-factors = collectives._get_gradient_divide_factors  # Gloo has only the plain sum.
-collectives._get_gradient_divide_factors = lambda *args: factors(*args[:5], True)
-sys.modules["renderers"] = sys.modules["renderers.configs"] = MagicMock()  # Only chats need it.
 shims.kill_at_step(13)
-made_up.once("data", write_data)
-sys.argv += ["--module=__main__", "--config=tiny"]
-importlib.import_module("torchtitan.train").main()
+titan_on_cpus.train("--module=titan_on_cpus", "--config=tiny")

@@ -22,10 +22,7 @@ FAILURES = {
     "host": ("#d97706", "a host is lost"),
     "all": ("#dc2626", "all groups are killed"),
 }
-STAND_INS = (
-    "Stand-ins: CPUs and gloo for GPUs and NCCL, one machine for all hosts, "
-    "and a tiny Llama on random words, with a pause in each step."
-)
+STAND_INS = "Stand-ins: CPUs for GPUs, one machine for all hosts, and a tiny Llama on random words."
 Points = list[tuple[float, float]]
 
 

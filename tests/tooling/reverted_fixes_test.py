@@ -96,7 +96,7 @@ BUGS = {
         symptom="the change was not noticed",
     ),
     "88508a09-torchft_is_only_imported": Bug(
-        file="torchrun/group_steps.py",
+        file="torchrun/groups/steps.py",
         fixed="not self.has_manager",
         reverted='"torchft.manager" not in __import__("sys").modules',
         test="torchrun/groups_test.py::test_a_late_group_does_not_end_the_export_of_another",

@@ -10,7 +10,7 @@
 namespace teson::cluster::torchrun {
 
 /// Compares the weights of torchft's groups after each commit, each rank with the same rank of the
-/// other groups. python/teson/torchrun/group_steps.py says which weights must be equal. Does no I/O.
+/// other groups. python/teson/torchrun/groups/steps.py says which weights must be equal.
 class GroupAudit {
  public:
   struct Report {

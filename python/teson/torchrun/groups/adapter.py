@@ -9,7 +9,7 @@ from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.torchrun import patches
-from teson.torchrun.group_steps import Commit, GroupSteps
+from teson.torchrun.groups.steps import Commit, GroupSteps
 from teson.torchrun.saves import Saves
 
 _MANAGER = "torchft.manager:Manager"

@@ -1,0 +1,1 @@
+"""The hooks for torchft's replica groups, which `teson torchrun --replicas` runs."""

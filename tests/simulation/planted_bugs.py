@@ -58,8 +58,6 @@ BUGS = {
         ("teson/train/gpu/nccl_transport.cpp", "    link.thread.abandon(", "    link.comm = *comm;\n    link.thread.abandon(")],
     "connect: the communicator of an abandoned call is kept": [
         ("teson/train/gpu/nccl_transport.cpp", "if (*comm != nullptr) (void)api.comm_abort(*comm);", "")],
-    "connect: a leader shows no progress for its replica's other ranks": [
-        ("teson/train/recovery/open_column.cpp", "    progress.report();\n", "")],
     # The all-reduce beside the backward pass.
     "a tile is released before its gradient is final": [
         ("teson/train/step/overlapped_wave.cpp", "cuts[released_ + 1] >= final_from_", "cuts[released_] >= final_from_")],

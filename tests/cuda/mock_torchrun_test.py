@@ -35,7 +35,7 @@ def test_a_hung_gpu_ends_by_default(case, folder, recorder):
     run = train(case, folder, "nccl", TORCH_NCCL_ENABLE_TIMING=1)
     unfinished = f"unfinished: {recorder}:all_reduce #{STUCK} of default_pg, scheduled"
     expect(run, 0, unfinished, "resumed from step 5 (weights match", "step 10: loss")
-    assert "--hang-timeout" not in run.text(), run.text()
+    assert "counts as working" not in run.text(), run.text()
     # Only the old backend records whether a GPU has started a collective.
     assert ("the others wait for rank 1" in run.text()) == (recorder == "nccl"), run.text()
     entries = pickle.loads((run.folder / f"logs/flight-{recorder}/rank_0").read_bytes())["entries"]

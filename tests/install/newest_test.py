@@ -148,7 +148,8 @@ def test_train_fine_tunes_with_lora_and_exports(case):
     user = User(case, newest.for_fine_tuning())
     user.run("python", CHAT_MODEL)
     user.run("teson", "init", "job.toml", "--from=model", "--data=chats.jsonl")
-    user.job("train", "run", "job.toml", "--steps=2", ALONE, "--set=lora.rank=2")
+    settings = [ALONE, "--set=lora.rank=2", "--set=batch.sequence_length=48"]
+    user.job("train", "run", "job.toml", "--steps=2", *settings)
     user.run("teson", "export", "run", "export", "--merge")
     load = "from transformers import pipeline; print(pipeline('text-generation', 'export')('Hi'))"
     assert "generated_text" in user.run("python", "-c", load)

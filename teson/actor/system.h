@@ -105,9 +105,9 @@ class System final : public Hosting {
   /// The I/O loop, for channels and timers beside the actors.
   net::Loop& loop();
 
-  /// Opens the door for host agents (`teson host --join`) and their processes. Once. Where it
-  /// listens: a port 0 has become a number. Errors: `invalid` for an address that strangers reach
-  /// without a secret, else of binding it.
+  /// Opens the door for host agents (`teson host --join`) and their processes: once, or again to
+  /// add a public address to loopback. Where it listens: a port 0 has become a number. Errors:
+  /// `invalid` for an address that strangers reach without a secret, else of binding it.
   Result<net::Address> listen(const ListenOptions& options);
   /// The hosts that have joined and may be used, in the order of their joining, once there are so
   /// many. `timed_out`, with how many there are.

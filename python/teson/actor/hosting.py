@@ -301,7 +301,7 @@ class _BackgroundTasks:
         if _has_unseen_exception(task) and (error := task.exception()):
             lines = traceback.format_exception(type(error), error, error.__traceback__)
             services.warn(
-                f"a background task of {self._actor} has failed, and nothing awaits it:\n"
+                f"a background task of {self._actor} has failed, and has not been awaited yet:\n"
                 + "".join(lines).rstrip()
             )
 

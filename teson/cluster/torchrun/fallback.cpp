@@ -6,8 +6,6 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/cluster/torchrun/options.h"
-
 namespace teson::cluster::torchrun {
 namespace {
 
@@ -22,7 +20,7 @@ Fallback::Fallback(JobProgress& job, bool inherits) : job_(job) {
   if (inherits && !notes_.unchecked.empty()) restore_ = {notes_.unchecked};
 }
 
-nlohmann::ordered_json Fallback::past(const job::Config& config, bool lists_files) const {
+nlohmann::ordered_json Fallback::past(bool lists_files) const {
   const History& history = job_.history;
   auto saves = nlohmann::ordered_json::array();
   // Each stage gets its newest complete save, however many have followed.
@@ -45,7 +43,7 @@ nlohmann::ordered_json Fallback::past(const job::Config& config, bool lists_file
   return {{"saves", saves},
           {"rejected", rejected_},
           {"may_have_saved",
-           !stages.empty() || (has_trained && !has_only_earlier && !uses_torchft(config))},
+           !stages.empty() || (has_trained && !has_only_earlier && !job_.settings.uses_torchft)},
           {"is_repeated", job_.repetition.has_value()},
           {"was_completed", repetition.was_completed},
           {"changes", repetition.changes},

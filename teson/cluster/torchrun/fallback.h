@@ -43,7 +43,7 @@ class Fallback {
 
   /// What the run has done so far, as the class Past of python/teson/torchrun/messages.py.
   /// `lists_files`: the inputs include the files, which are many, and which only one node needs.
-  nlohmann::ordered_json past(const job::Config& config, bool lists_files = false) const;
+  nlohmann::ordered_json past(bool lists_files = false) const;
   bool has_given_way() const { return !rejected_.empty() || !undone_.empty(); }
   /// The labels of the files that the nodes must restore while no rank runs. Call `on_restored`
   /// once all nodes are done.

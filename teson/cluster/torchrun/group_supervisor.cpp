@@ -12,7 +12,6 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
-#include "teson/base/parse_number.h"
 
 namespace teson::cluster::torchrun {
 namespace {
@@ -21,22 +20,11 @@ constexpr Duration unseen_progress_min = std::chrono::minutes(5);
 constexpr Duration slow_step_max = std::chrono::minutes(30);
 // Another rank's step may depend on the write that waits for it.
 constexpr Duration write_wait_max = std::chrono::seconds(20);
-// A rank that raises needs about this long to exit, which is when torchrun ends the other ranks.
-// Meanwhile they may finish a `finally` block, or report the error that was the real cause.
-constexpr Duration exit_wait = std::chrono::seconds(2);
 
 }  // namespace
 
-int GroupSupervisor::number(const char* name) const {
-  return parse_number<int>(option(run_.config, name)).value_or(0);
-}
-
 void GroupSupervisor::pass_on(int signal) {
   if (runs()) nodes_.tell_all(Order::signal, {{"signal", signal}});
-}
-
-void GroupSupervisor::warn_once(const std::string& text) {
-  if (job_.said.insert(text).second) run_.journal.warning(text);
 }
 
 bool GroupSupervisor::runs() const {
@@ -48,6 +36,7 @@ void GroupSupervisor::begin_attempt() {
   attempt_ = {.instance = group().instance};
   nodes_.begin_attempt();
   diagnosis_.reset();
+  saves_.emplace(job_, nodes_, resumption_);
   resumption_.begin_attempt(fmt::format("{:08x}-{}", session_ >> 32, attempts_ + 1));
 }
 
@@ -84,7 +73,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return run_.journal.pass_on(message.text("text"),
                                   message.flag("error") ? STDERR_FILENO : STDOUT_FILENO);
     case NodeReport::notice:
-      return warn_once(message.text("text"));
+      return job_.warn_once(message.text("text"));
     case NodeReport::refused:
       return on_node_refusal(node, message.text("text"));
     case NodeReport::input:
@@ -97,7 +86,8 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::chose:
       return resumption_.on_chose(message);
     case NodeReport::save_wanted:
-      return request_save();
+      if (!attempt_.life.was_cut_short()) saves_->request();
+      return;
     case NodeReport::signalled:
       attempt_.was_signalled = true;
       if (message.whole<int>("signal") == SIGTERM) attempt_.sequel.restart = "a node is evicted";
@@ -105,25 +95,20 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::stacks:
       return;
     case NodeReport::failed:
-      if (attempt_.failures.empty()) attempt_.failed_at = now();
-      return attempt_.failures.push_back(
-          {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node});
+      return attempt_.teardown.on_failed(
+          {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node},
+          now());
     case NodeReport::exited:
-      attempt_.last_exit_at = now();
-      if (message.flag("survives")) attempt_.nodes_with_survivors.insert(node);
-      attempt_.has_clean_exits &= message.flag("clean");
+      attempt_.teardown.on_exited(node, message.flag("clean"), message.flag("survives"), now());
       if (!message.flag("clean")) terminate();
       return;
     case NodeReport::idle:
-      // An idle rank may have been waiting for the one that has just finished its save and exited.
-      if (now() < attempt_.last_exit_at + exit_wait) return;
-      attempt_.idle_nodes.insert(node);
       // As at the end of --shutdown-timeout, the attempt stays in the phase `terminating`.
-      if (std::ssize(attempt_.idle_nodes) == parts_.groups.shards())
+      if (attempt_.teardown.on_idle(node, now()) == parts_.groups.shards())
         nodes_.tell_all(Order::terminate, {{"signal", SIGKILL}});
       return;
     case NodeReport::ended:  // a node that is lost never says this, and so gets the blame
-      if (++attempt_.nodes_ended == parts_.groups.shards()) on_ranks_end();
+      if (attempt_.teardown.on_node_ended() == parts_.groups.shards()) on_ranks_end();
       return;
     case NodeReport::tested:
       if (diagnosis_) diagnosis_->on_tested(node, message);
@@ -135,7 +120,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
 }
 
 void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFields& message) {
-  attempt_.save_requests.on_report(nodes_, progress().world_size(), kind, message);
+  saves_->on_report(kind, message);
   if (kind == RankReport::stage_began || kind == RankReport::stage_ended)
     attempt_.is_in_stage = kind == RankReport::stage_began;
   if (kind == RankReport::stage_ended) attempt_.was_signalled = false;
@@ -145,7 +130,7 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
   if (kind == RankReport::write) {
     attempt_.waiting_writes.emplace_back(now(), Write::read(message));
   } else if (kind == RankReport::returned) {
-    if (attempt_.life.is_running() && !attempt_.first_returned) attempt_.first_returned = rank;
+    if (attempt_.life.is_running()) attempt_.teardown.on_returned(rank);
   } else if (kind == RankReport::committed) {
     audit(rank, message);
   } else if (kind == RankReport::blocked) {
@@ -170,7 +155,7 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
 }
 
 void GroupSupervisor::audit(int rank, JsonFields& message) {
-  if (option(run_.config, "audit-groups") == "off") return;
+  if (!settings_.audits_groups) return;
   const auto torchft_step = message.whole<std::int64_t>("torchft_step");
   const GroupAudit::Report report{.quorum = message.whole<std::int64_t>("quorum"),
                                   .step = job_.progress.torchft_base + torchft_step,
@@ -192,12 +177,13 @@ void GroupSupervisor::on_step(bool is_first, double seconds) {
   if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
   // The check of a start from step 0 waits for the next save, but such a script saves only when it
   // is asked, and is asked only after the check. Without any checkpoint, there is no need to wait.
-  const bool has_nothing_to_load = attempt_.save_requests.are_for_script() &&
-                                   !history_.may_have_saved() && !job_.progress.repetition;
+  const bool has_nothing_to_load =
+      saves_->is_for_script() && !history_.may_have_saved() && !job_.progress.repetition;
   if (resumption_.is_check_due() || (has_nothing_to_load && progress().can_judge())) check_resume();
   if (!snapshots_.accepts_data(progress())) end_with({.restart = "a snapshot has failed"});
   furthest_step_ = std::max(furthest_step_, progress().step());
-  if (!progress().awaits_verdict() && attempt_.life.is_running()) request_timed_save();
+  if (!progress().awaits_verdict() && attempt_.life.is_running())
+    saves_->request_if_due(/*is_allowed=*/!check_.is_pending() && !run_.is_folder_stalled);
   settle(/*is_last=*/false);
   // Comparing links takes three nodes, and is worth disturbing the job only if there is a spare.
   const auto factor = slowdown_.on_step(seconds);
@@ -252,9 +238,9 @@ void GroupSupervisor::prepare(int node) {
 void GroupSupervisor::survey() {
   if (!attempt_.life.advance(Event::nodes_ready)) return;
   fallback_.on_restored();
-  nodes_.tell(nodes_.first(), Order::survey,
-              {{"command", run_.config.script.command},
-               {"past", fallback_.past(run_.config, /*lists_files=*/true)}});
+  nodes_.tell(
+      nodes_.first(), Order::survey,
+      {{"command", run_.config.script.command}, {"past", fallback_.past(/*lists_files=*/true)}});
 }
 
 void GroupSupervisor::start_ranks(JsonFields& surveyed) {
@@ -285,7 +271,7 @@ void GroupSupervisor::start_ranks(JsonFields& surveyed) {
 
 void GroupSupervisor::check_resume(const Save* save) {
   if (!attempt_.life.was_killed())
-    end_with(resumption_.check(save, /*is_strict=*/check_ == Check::after_restart));
+    end_with(resumption_.check(save, /*is_strict=*/check_.is_strict()));
 }
 
 // Files are put back only when no rank runs any more.
@@ -303,55 +289,12 @@ void GroupSupervisor::settle(bool is_last) {
        {"is_last", is_last}});
 }
 
-// A script that uses teson.should_save() may also export only its weights, so for such a script the
-// number is the step of its newest full checkpoint.
-std::size_t GroupSupervisor::saves() const {
-  if (!attempt_.save_requests.are_for_script()) return job_.progress.saved.size();
-  const Save* const newest = history_.newest_complete_save(Save::Content::state);
-  return newest != nullptr ? static_cast<std::size_t>(newest->step) : 0;
-}
-
-// A script's asynchronous save may have begun many steps before the request to stop or move.
-bool GroupSupervisor::has_saved_for_leaving() const {
-  if (can_save() && attempt_.save_requests.are_for_script())
-    return std::cmp_greater_equal(saves(), attempt_.step_before_leaving);
-  return job_.progress.saved.size() != attempt_.saves_before_leaving;
-}
-
-void GroupSupervisor::request_save() {
-  if (attempt_.life.was_cut_short()) return;
-  if (!can_save())
-    return warn_once("this script cannot be asked to save, so its own checkpoints count");
-  // Unlike a framework, a script may not wait for one asynchronous save before it begins the next.
-  if (attempt_.save_requests.are_for_script() && progress().saves().is_writing()) return;
-  attempt_.save_requests.request(nodes_, saves());
-}
-
-void GroupSupervisor::request_timed_save() {
-  SaveRequests& requests = attempt_.save_requests;
-  const bool may_ask = can_save() && requests.is_idle() && check_ == Check::none &&
-                       !attempt_.saves_before_leaving && !run_.is_folder_stalled;
-  if (!requests.are_for_script()) {
-    const Message due = snapshots_.on_step(progress(), may_ask ? resumption_.label() : "");
-    if (!due.is_null()) requests.request_snapshot(nodes_, dump_json(due));
-    return;
-  }
-  const JobProgress& job = job_.progress;
-  const std::string warning =
-      requests.check_script(progress().world_size(), saves(), progress().saves().is_writing());
-  if (!warning.empty()) return warn_once(warning);
-  const bool is_due = to_seconds(requests.unsaved_time()) >=
-                      snapshots_.interval_seconds(job.save_stall_seconds, job.save_write_seconds);
-  // The save might replace the last checkpoint that has a finite loss.
-  if (may_ask && is_due && !job.has_diverged) request_save();
-}
-
 RestartTimer::Phase GroupSupervisor::restart_phase() const {
   using enum RestartTimer::Phase;
   if (!runs())
     return group().life.phase() == ReplicaLifecycle::Phase::stopping ? teardown : start_up;
   if (!attempt_.life.has_ranks() && diagnosis_) return host_tests;
-  if (!attempt_.life.is_running() || !attempt_.failures.empty()) return teardown;
+  if (!attempt_.life.is_running() || attempt_.teardown.has_failed()) return teardown;
   return progress().step() > 0 ? detection : start_up;
 }
 
@@ -370,45 +313,33 @@ void GroupSupervisor::tick(bool polls) {
   if (attempt_.life.is_running()) leave_if_asked();
   advance_check();
   if (!polls) return;
-  if (!attempt_.failures.empty()) return hasten_teardown();
+  if (attempt_.teardown.has_failed()) return hasten_teardown();
   if (attempt_.life.is_running() && attempt_.stalls.tick()) poll();
 }
 
 // Lightning's handler of SIGTERM, for one, waits for the end of a step that can no longer end.
-// One rank may save while the others wait for it, so all nodes must be idle at once.
 void GroupSupervisor::hasten_teardown() {
-  const bool has_own_limit =
-      option(run_.config, "shutdown-timeout") != option({}, "shutdown-timeout");
   if (attempt_.life.is_running()) {
     // The rank that has raised may be waiting for an asynchronous save, which needs all ranks.
-    if (now() > attempt_.failed_at + exit_wait && !progress().saves().is_writing()) terminate();
-  } else if (!has_own_limit && !parts_.stops.is_stopping()) {
-    attempt_.idle_nodes.clear();
+    if (attempt_.teardown.is_exit_overdue(now()) && !progress().saves().is_writing()) terminate();
+  } else if (!settings_.has_own_shutdown_timeout && !parts_.stops.is_stopping()) {
+    attempt_.teardown.begin_poll();
     nodes_.tell_all(Order::poll, {});
   }
 }
 
-// A move can wait for the script's next checkpoint, but a stop cannot.
 void GroupSupervisor::leave_if_asked() {
   const bool stops = parts_.stops.is_stopping();
   // Under torchrun, the launcher of an evicted node passes SIGTERM on, and a handler may save.
-  if (run_.hosts.has_local_agent && !stops && !can_save() && !attempt_.has_eviction_notice) {
+  if (run_.hosts.has_local_agent && !stops && !saves_->can_save() &&
+      !attempt_.has_eviction_notice) {
     const std::string host = parts_.cordon.unhealthy_host_of(replica_);
     attempt_.has_eviction_notice = parts_.cordon.has(host, Cordon::Reason::ordered_out);
     if (attempt_.has_eviction_notice) pass_on(SIGTERM);
   }
   const std::string move = stops ? "" : reason_to_move();
-  if (!stops && move.empty()) return attempt_.saves_before_leaving.reset();
-  if (progress().step() > 0 && (stops || !progress().has_peers())) {
-    if (!attempt_.saves_before_leaving) {
-      attempt_.saves_before_leaving = job_.progress.saved.size();
-      attempt_.step_before_leaving = progress().step();
-    }
-    if (!has_saved_for_leaving()) {
-      request_save();
-      if (!stops || can_save()) return;
-    }
-  }
+  if (!stops && move.empty()) return saves_->stay();
+  if (!saves_->may_leave(stops)) return;
   attempt_.sequel.restart = move;
   terminate(job_.stop_signal);
 }
@@ -424,23 +355,21 @@ std::string GroupSupervisor::reason_to_move() const {
 }
 
 void GroupSupervisor::advance_check() {
-  if (check_ == Check::none || attempt_.life.was_cut_short() || attempt_.sequel.is_set() ||
-      progress().count() == 0)
-    return;
-  const auto& saved = job_.progress.saved;
-  if (check_ == Check::before_restart) {
-    if (saved.empty() && can_save()) request_save();
-    if (saved.empty()) return;
-    if (std::cmp_less(progress().step() - *saved.begin(), History::steps_compared)) return;
-    check_ = Check::after_restart;
-    end_with({.restart = "--check restarts it"});
-  } else if (!progress().is_comparing()) {
-    check_ = Check::none;
-    if (progress().differences().empty())
+  if (attempt_.life.was_cut_short() || attempt_.sequel.is_set()) return;
+  switch (check_.advance(progress(), job_.progress.saved)) {
+    case RestartCheck::Next::wait:
+      return;
+    case RestartCheck::Next::save:
+      if (saves_->can_save()) saves_->request();
+      return;
+    case RestartCheck::Next::restart:
+      return end_with({.restart = "--check restarts it"});
+    case RestartCheck::Next::pass:
       return run_.journal.show("check passed; training goes on");
-    refuse(fmt::format(
-        "check failed: the resume changes the {}. Without --check that is only a warning",
-        fmt::join(progress().differences(), " and the ")));
+    case RestartCheck::Next::fail:
+      return refuse(fmt::format(
+          "check failed: the resume changes the {}. Without --check that is only a warning",
+          fmt::join(progress().differences(), " and the ")));
   }
 }
 
@@ -464,19 +393,20 @@ void GroupSupervisor::poll() {
     run_.journal.warning(fmt::format(
         "no rank has moved within a step for {:.0f} s. If that is normal, give --hang-timeout 0",
         to_seconds(stalls.stuck())));
-  attempt_.may_be_slow = hang != HangLimit::Hang::by_option && stalls.stuck() < slow_step_max;
-  attempt_.failures.push_back(stalls.suspects().empty()
-                                  ? RankFailure{0, std::string(hang_of_all)}
-                                  : RankFailure{*stalls.suspects().begin(), "hang"});
+  const bool may_be_slow = hang != HangLimit::Hang::by_option && stalls.stuck() < slow_step_max;
+  attempt_.teardown.on_hang(stalls.suspects().empty()
+                                ? RankFailure{0, std::string(hang_of_all)}
+                                : RankFailure{*stalls.suspects().begin(), "hang"},
+                            may_be_slow);
   nodes_.tell_all(Order::dump_stacks, {{"records", true}});
   terminate(SIGKILL);
 }
 
 Duration GroupSupervisor::cost_of_restart() const {
   // That a script saves does not mean that it would load.
-  const bool is_known_to_resume =
-      attempt_.is_in_stage || (can_save() && !attempt_.save_requests.are_for_script()) ||
-      history_.notes.has_resumed || !option(run_.config, "resume").empty();
+  const bool is_known_to_resume = attempt_.is_in_stage ||
+                                  (saves_->can_save() && !saves_->is_for_script()) ||
+                                  history_.notes.has_resumed || !settings_.resume.empty();
   if (!is_known_to_resume || attempt_.has_own_timeout || !restart_policy_.has_restarts_left())
     return Duration::max();
   if (history_.newest_complete_save(Save::Content::state) != nullptr ||
@@ -507,7 +437,7 @@ std::optional<int> GroupSupervisor::node_named_by_health_check() const {
 
 bool GroupSupervisor::needs_host_tests() const {
   const bool is_expected = attempt_.sequel.is_set() || parts_.stops.is_stopping();
-  return !is_expected && !attempt_.failures.empty() && has_hidden_cause() && can_test_hosts() &&
+  return !is_expected && attempt_.teardown.has_failed() && has_hidden_cause() && can_test_hosts() &&
          !node_named_by_health_check();
 }
 
@@ -523,21 +453,9 @@ void GroupSupervisor::terminate(int signal) {
     nodes_.tell_all(Order::terminate, {{"signal", signal}, {"tests_follow", needs_host_tests()}});
 }
 
-RankFailure GroupSupervisor::first_failure() const {
-  return first_cause(attempt_.failures, attempt_.stalls.lasting_suspects(),
-                     attempt_.first_returned);
-}
-
-// Whatever its message, an error that ends a long wait within a step may be a timeout.
-bool GroupSupervisor::has_hidden_cause() const {
-  const RankFailure first = first_failure();
-  return first.cause.starts_with("hang") || is_victim(first) ||
-         attempt_.stalls.stuck() >= Stalls::lasting_min;
-}
-
 // A host gets no record, since it is fit again once the process has gone.
 void GroupSupervisor::report_survivors() {
-  const std::set<int>& nodes = attempt_.nodes_with_survivors;
+  const std::set<int>& nodes = attempt_.teardown.nodes_with_survivors();
   const std::string finding = "a rank has survived SIGKILL, and may still hold its GPU";
   if (2 * std::ssize(nodes) > size_)
     return run_.journal.warning(fmt::format("on {} of {} hosts, {}", nodes.size(), size_, finding));
@@ -560,24 +478,23 @@ void GroupSupervisor::on_ranks_end() {
 // the files.
 void GroupSupervisor::decide() {
   if (!attempt_.life.advance(Event::decided)) return;
-  const bool has_finished = !attempt_.life.was_cut_short() && attempt_.failures.empty();
+  const bool has_finished = !attempt_.life.was_cut_short() && !attempt_.teardown.has_failed();
   const bool has_trained = progress().has_overtaken() && resumption_.choice().paths.empty();
   // A script that was cut short may still have been warming up.
   if (progress().can_judge() &&
       (has_finished || has_trained || progress().landing().kind <= Landing::Kind::unchecked))
     check_resume();
   if (has_finished && progress().count() == 0) end_with(resumption_.on_end_without_steps());
-  if (attempt_.has_clean_exits)
+  if (attempt_.teardown.has_clean_exits())
     progress().on_clean_exit(has_finished ? OpenSaves::Exit::at_end : OpenSaves::Exit::at_signal);
   advance_check();
-  const bool has_raised = !attempt_.failures.empty() && !attempt_.failures[0].traceback.empty();
   if (history_.steps.empty() && !attempt_.sequel.is_set() &&
-      (has_finished || (attempt_.node_of.empty() && !has_raised)))
+      (has_finished || (attempt_.node_of.empty() && !attempt_.teardown.has_raised())))
     job_.coverage.on_unseen_steps(attempt_.has_hooks);
   if (!attempt_.sequel.is_set() && !parts_.stops.is_stopping()) {
-    if (!attempt_.failures.empty()) {
+    if (attempt_.teardown.has_failed()) {
       on_failure();
-    } else if (check_ != Check::none) {
+    } else if (check_.is_pending()) {
       refuse(
           "not checked: --check needs a checkpoint with three optimizer steps after it, but the "
           "script has ended");
@@ -633,7 +550,7 @@ void GroupSupervisor::on_failure() {
       .host = points_to_host ? nodes_.host(*first.node) : "",
       .furthest_step = furthest_step_,
       .may_get_further = (history_.steps.empty() && (has_saved || was_long)) ||
-                         (attempt_.may_be_slow && !has_culprit),
+                         (attempt_.teardown.may_be_slow() && !has_culprit),
       .has_only_final_export =
           !attempt_.is_in_stage && history_.has_only_export_of(progress().step())};
   const auto [why_final, avoids_host] = restart_policy_.decide(failed);

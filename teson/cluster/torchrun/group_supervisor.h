@@ -15,16 +15,18 @@
 #include "teson/cluster/torchrun/lifecycle.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/pace.h"
+#include "teson/cluster/torchrun/restart_check.h"
 #include "teson/cluster/torchrun/resumption.h"
-#include "teson/cluster/torchrun/save_requests.h"
+#include "teson/cluster/torchrun/save_schedule.h"
 #include "teson/cluster/torchrun/shared_job.h"
 #include "teson/cluster/torchrun/stalls.h"
+#include "teson/cluster/torchrun/teardown.h"
 
 namespace teson::cluster::torchrun {
 
 /// Supervises one replica group: leads each attempt (one start of all ranks) through the phases of
-/// its Lifecycle. Passes the nodes' reports to Resumption, Stalls and RestartPolicy, and carries
-/// out their decisions.
+/// its Lifecycle. Passes the nodes' reports to Resumption, SaveSchedule, Stalls and Teardown, and
+/// carries out their decisions.
 class GroupSupervisor {
  public:
   GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
@@ -46,14 +48,12 @@ class GroupSupervisor {
   using Message = nlohmann::ordered_json;
   using Phase = Lifecycle::Phase;
   using Event = Lifecycle::Event;
-  enum class Check : std::uint8_t { none, before_restart, after_restart };
   struct Attempt {
     std::uint64_t instance = 0;
     Lifecycle life{};
     Sequel sequel{};
     Instant began{};
     std::set<std::string> unhealthy_at_start{};  ///< the hosts whose findings explain nothing new
-    int nodes_ended = 0;
     int nodes_settled = 0;
 
     int processes = 0;             ///< the number of processes that all nodes launch
@@ -62,31 +62,20 @@ class GroupSupervisor {
     bool is_in_stage = false;      ///< in a framework's training loop that Tesón resumes
     bool has_own_timeout = false;  ///< the script has set a timeout for its collectives
     std::deque<std::pair<Instant, Write>> waiting_writes{};
-    SaveRequests save_requests{};
-    std::optional<std::size_t> saves_before_leaving{};
-    std::int64_t step_before_leaving = 0;
     bool has_eviction_notice = false;
     bool was_signalled = false;  ///< a handler of the script has got a forwarded signal
     Stalls stalls{};
     std::map<int, std::string> stacks{};
 
-    std::vector<RankFailure> failures{};
-    Instant last_exit_at{};      ///< when the latest exit of a launched process was reported
-    Instant failed_at{};         ///< when the first of the failures was reported
-    std::set<int> idle_nodes{};  ///< the nodes that reported `idle` since the last poll
-    std::optional<int> first_returned{};   ///< the first rank whose script has ended by itself
-    std::set<int> nodes_with_survivors{};  ///< the nodes where a rank has survived SIGKILL
-    bool may_be_slow = false;              ///< a hang limit that Tesón chose has ended the attempt
-    bool has_clean_exits = true;
+    Teardown teardown{};
     std::optional<RankFailure> first_failure{};  ///< the root cause, once all nodes have ended
   };
 
   Progress& progress() { return resumption_.progress(); }
   const Progress& progress() const { return resumption_.progress(); }
   Group& group() const { return parts_.groups[replica_]; }
-  int number(const char* name) const;
-  bool can_save() const { return attempt_.save_requests.are_possible(progress().world_size()); }
-  void warn_once(const std::string& text);
+  RankFailure first_failure() const { return attempt_.teardown.first_failure(attempt_.stalls); }
+  bool has_hidden_cause() const { return attempt_.teardown.has_hidden_cause(attempt_.stalls); }
 
   void begin_attempt();
   void on_node_report(int node, NodeReport kind, JsonFields& message);
@@ -99,12 +88,6 @@ class GroupSupervisor {
   void answer_writes();
   void check_resume(const Save* save = nullptr);
   void settle(bool is_last);
-  /// A number that grows with each complete save that answers a request.
-  std::size_t saves() const;
-  bool has_saved_for_leaving() const;
-  void request_save();
-  /// After a step: asks for a snapshot, or for the script's own save, if the time has come.
-  void request_timed_save();
   void leave_if_asked();
   std::string reason_to_move() const;
   void advance_check();
@@ -126,9 +109,6 @@ class GroupSupervisor {
   void terminate(int signal = SIGTERM);
   void on_ranks_end();
   void decide();
-  RankFailure first_failure() const;
-  /// Whether a GPU or a link of any host could have caused the first failure.
-  bool has_hidden_cause() const;
   void report_survivors();
   /// Records the first failure, and returns its description.
   std::string blame();
@@ -139,6 +119,7 @@ class GroupSupervisor {
   const int replica_;
   Parts& parts_ = job_.parts;
   const RunContext& run_ = parts_.context;
+  const Settings& settings_ = job_.progress.settings;
   const History& history_ = job_.progress.history;
   const std::uint64_t session_ = entropy64();
   Nodes nodes_{job_, replica_};
@@ -147,17 +128,18 @@ class GroupSupervisor {
   Snapshots& snapshots_ = resumption_.snapshots();
   const std::string kept_ = std::filesystem::weakly_canonical(run_.paths.dir) / "kept";
   Attempt attempt_;
+  std::optional<SaveSchedule> saves_{std::in_place, job_, nodes_, resumption_};  ///< always set
   std::optional<Diagnosis> diagnosis_;  ///< set while the hosts are tested
   int attempts_ = 0;
   int size_ = run_.config.cluster.shards;  ///< the last attempt's number of nodes
   std::int64_t furthest_step_ = 0;
-  RestartPolicy restart_policy_{number("max-restarts")};
+  RestartPolicy restart_policy_{settings_.restarts_max};
   std::vector<std::string> last_choice_;
-  HangLimit hang_limit_{hang_timeout(run_.config),
+  HangLimit hang_limit_{settings_.hang_timeout,
                         std::chrono::seconds(history_.notes.hang_limit_seconds)};
   Slowdown slowdown_;
   bool saves_in_place_ = false;
-  Check check_ = number("check") == 1 ? Check::before_restart : Check::none;
+  RestartCheck check_{settings_.checks_restart};
 };
 
 }  // namespace teson::cluster::torchrun

@@ -6,7 +6,6 @@
 
 #include <nlohmann/json.hpp>
 
-#include "teson/cluster/torchrun/options.h"
 #include "teson/job/summary.h"
 
 namespace teson::cluster::torchrun {
@@ -25,16 +24,17 @@ History read_history(const job::RunPaths& paths) {
 }  // namespace
 
 Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
-  const bool is_same_run = option(run.config, "same-run") == "1";
+  const Settings settings = Settings::of(run.config);
   History history = read_history(run.paths);
   // The user has stopped a new run before its first checkpoint, and wants the earlier one back.
-  if (is_same_run && !history.notes.earlier_run.empty() && !history.may_have_saved()) {
+  if (settings.is_same_run && !history.notes.earlier_run.empty() && !history.may_have_saved()) {
     const std::string earlier = run.paths.dir / "earlier" / history.notes.earlier_run;
     TESON_TRY_VOID(run.journal.switch_run(earlier + "-undone", earlier));
     history = read_history(run.paths);
   }
   TESON_TRY(auto file, RecordFile::open(run.journal.storage(), run.paths.dir / history_file));
   JobProgress progress{.journal = run.journal,
+                       .settings = settings,
                        .reports = std::move(reports),
                        .file = std::move(file),
                        .history = std::move(history)};
@@ -46,7 +46,7 @@ Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
     notes.is_completed = summary && summary->status == "completed" && !steps.empty() &&
                          steps.back().step == summary->steps;
   }
-  if (!steps.empty() && !run.hosts.is_takeover && !is_same_run)
+  if (!steps.empty() && !run.hosts.is_takeover && !settings.is_same_run)
     progress.repetition = {.was_completed = *notes.is_completed};
   if (notes.began_ns == 0 && steps.empty()) {
     notes.began_ns = wall_ns();

@@ -7,6 +7,7 @@
 
 #include "teson/cluster/control/run_context.h"
 #include "teson/cluster/torchrun/history.h"
+#include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/repetition.h"
 #include "teson/cluster/torchrun/restart_timer.h"
 #include "teson/cluster/torchrun/supervisor.h"
@@ -32,6 +33,7 @@ struct JobProgress {
   }
 
   RunJournal& journal;
+  Settings settings;
   Reports reports;
   RecordFile file;
   bool has_failed_to_record = false;

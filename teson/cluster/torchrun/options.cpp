@@ -1,11 +1,13 @@
 #include "teson/cluster/torchrun/options.h"
 
 #include <algorithm>
+#include <limits>
 
 #include <fmt/format.h>
 #include <regex.h>
 
 #include "teson/base/check.h"
+#include "teson/base/enum_value.h"
 #include "teson/base/parse_number.h"
 
 namespace teson::cluster::torchrun {
@@ -105,11 +107,25 @@ std::string option(const job::Config& config, std::string_view name) {
   return found->fallback;
 }
 
-std::optional<Duration> hang_timeout(const job::Config& config) {
-  const auto seconds = parse_number<int>(option(config, "hang-timeout"));
-  // A group of torchft waits for the others within its step.
-  if (!seconds && !uses_torchft(config)) return std::nullopt;
-  return std::chrono::seconds(seconds.value_or(0));
+Settings Settings::of(const job::Config& config) {
+  const std::string snapshots = option(config, "snapshots");
+  Settings settings{.uses_torchft = torchrun::uses_torchft(config),
+                    .audits_groups = option(config, "audit-groups") != "off",
+                    .restarts_max = parse_number<int>(option(config, "max-restarts")).value_or(0),
+                    .resume = option(config, "resume"),
+                    .resume_check = enum_value<ResumeCheckMode>(option(config, "resume-check"))
+                                        .value_or(ResumeCheckMode::stop),
+                    .checks_restart = option(config, "check") == "1",
+                    .is_same_run = option(config, "same-run") == "1",
+                    .has_own_shutdown_timeout =
+                        option(config, "shutdown-timeout") != option({}, "shutdown-timeout"),
+                    .snapshot_seconds = parse_number<double>(snapshots)};
+  if (snapshots == "off") settings.snapshot_seconds = std::numeric_limits<double>::infinity();
+  // A group of torchft waits for the others within its step, so it has no automatic limit.
+  const auto hang_seconds = parse_number<int>(option(config, "hang-timeout"));
+  if (hang_seconds || settings.uses_torchft)
+    settings.hang_timeout = std::chrono::seconds(hang_seconds.value_or(0));
+  return settings;
 }
 
 }  // namespace teson::cluster::torchrun

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <optional>
 #include <span>
 #include <string>
@@ -31,7 +32,23 @@ inline bool uses_torchft(const job::Config& config) {
   return !option(config, "replicas").empty();
 }
 
-/// The value of --hang-timeout, as HangLimit's constructor takes it.
-std::optional<Duration> hang_timeout(const job::Config& config);
+/// The options that the controller acts on, parsed.
+struct Settings {
+  enum class ResumeCheckMode : std::uint8_t { stop, warn, off };
+
+  bool uses_torchft = false;
+  bool audits_groups = true;
+  int restarts_max = 0;
+  std::string resume;  ///< the arguments of --resume; empty if there are none
+  ResumeCheckMode resume_check = ResumeCheckMode::stop;
+  bool checks_restart = false;  ///< --check
+  bool is_same_run = false;
+  std::optional<Duration> hang_timeout;  ///< as HangLimit's constructor takes it
+  bool has_own_shutdown_timeout = false;
+  /// Infinite for `--snapshots off`, and unset for `auto`.
+  std::optional<double> snapshot_seconds;
+
+  static Settings of(const job::Config& config);
+};
 
 }  // namespace teson::cluster::torchrun

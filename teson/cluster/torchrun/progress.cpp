@@ -8,8 +8,6 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/cluster/torchrun/options.h"
-
 namespace teson::cluster::torchrun {
 namespace {
 
@@ -31,7 +29,7 @@ Progress::Progress(const RunContext& run, JobProgress& job, int replica, bool ex
     : run_(run), job_(job), replica_(replica), check_(history_, expects_older) {
   end();
   if (!has_peers()) job_.saved.clear();
-  if (history_.steps.empty() && !uses_torchft(run_.config)) base_ = 0;
+  if (history_.steps.empty() && !job_.settings.uses_torchft) base_ = 0;
 }
 
 void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
@@ -247,7 +245,7 @@ void Progress::announce(const Landing& landing, const Step& first) {
                        first.restart);
   if (landing.is_rounded)
     run_.journal.warning("saving or loading rounds the state, so each restart changes the result");
-  if (landing.kind < Landing::Kind::doubtful && repeated_.empty() && !uses_torchft(run_.config))
+  if (landing.kind < Landing::Kind::doubtful && repeated_.empty() && !job_.settings.uses_torchft)
     run_.journal.warning(
         "data, learning rate and random numbers are not checked, since there is no repeated step "
         "to compare");

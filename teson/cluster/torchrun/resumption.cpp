@@ -6,8 +6,6 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/cluster/torchrun/options.h"
-
 namespace teson::cluster::torchrun {
 
 void Resumption::begin_attempt(std::string label) {
@@ -36,7 +34,7 @@ nlohmann::ordered_json Resumption::on_surveyed(JsonFields& message) {
   }
   progress_->set_world_size(nodes_.processes());
   if (progress_->awaits_verdict()) fallback_.on_unchecked_attempt(label_);
-  const auto past = fallback_.past(run_.config);
+  const auto past = fallback_.past();
   if (history_.steps.empty() && std::exchange(job_.history.notes.is_completed, false) == true) {
     job_.record_notes(/*is_durable=*/true);
     if (!choice_.words.empty()) announce_same_run(", since --resume is given and no step was seen");
@@ -88,10 +86,10 @@ Sequel Resumption::check(const Save* save, bool is_strict) {
     warn_of_earlier_result();
     return {.run_end = {{.kind = job::EndKind::completed, .step = history_.steps.back().step}}};
   }
-  if ((landing.is_wrong() || landing.is_unknown) && !uses_torchft(run_.config) &&
+  if ((landing.is_wrong() || landing.is_unknown) && !job_.settings.uses_torchft &&
       fallback_.on_wrong_state(choice_, landing.is_wrong() ? refusal_of(landing) : ""))
     return {.restart = "it goes back to an earlier state"};
-  if (landing.is_wrong() && option(run_.config, "resume-check") == "stop")
+  if (landing.is_wrong() && job_.settings.resume_check == Settings::ResumeCheckMode::stop)
     return {.run_end = {{.reason = refusal_of(landing)}}};
   accept(landing);
   if (is_strict && (landing.kind != Landing::Kind::checked || landing.is_rounded))
@@ -147,7 +145,7 @@ bool Resumption::on_failure(const RankFailure& failure) {
     last_training_failure_ = failure.cause;
     return false;
   }
-  const bool has_failed_to_load = !uses_torchft(run_.config) &&
+  const bool has_failed_to_load = !job_.settings.uses_torchft &&
                                   may_be_from_loading(failure, last_training_failure_) &&
                                   (progress_->count() == 0 || progress_->landing().step == 0);
   if (snapshots_.on_failed_start(has_failed_to_load)) return true;

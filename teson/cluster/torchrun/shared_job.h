@@ -24,6 +24,10 @@ struct SharedJob {
   int stop_signal = SIGTERM;
   Coverage coverage{parts.context, progress};
   GroupAudit audit{};
+
+  void warn_once(const std::string& text) {
+    if (said.insert(text).second) progress.journal.warning(text);
+  }
 };
 
 }  // namespace teson::cluster::torchrun

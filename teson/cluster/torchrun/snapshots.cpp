@@ -1,15 +1,13 @@
 #include "teson/cluster/torchrun/snapshots.h"
 
 #include <algorithm>
-#include <limits>
+#include <cmath>
 #include <utility>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-#include "teson/base/parse_number.h"
 #include "teson/cluster/torchrun/failures.h"
-#include "teson/cluster/torchrun/options.h"
 
 namespace teson::cluster::torchrun {
 namespace {
@@ -25,10 +23,11 @@ void raise_to(double& figure, double value) {
 
 }  // namespace
 
-Snapshots::Snapshots(const RunContext& run, JobProgress& job)
-    : run_(run), job_(job), option_(option(run.config, "snapshots")) {
-  if (!option(run.config, "resume").empty()) why_given_up_ = "--resume chooses the checkpoint";
-  if (option_ == "off" || option(run.config, "resume-check") == "off" || uses_torchft(run.config)) {
+Snapshots::Snapshots(const RunContext& run, JobProgress& job) : run_(run), job_(job) {
+  const Settings& settings = job.settings;
+  if (!settings.resume.empty()) why_given_up_ = "--resume chooses the checkpoint";
+  if (std::isinf(settings.snapshot_seconds.value_or(0)) ||
+      settings.resume_check == Settings::ResumeCheckMode::off || settings.uses_torchft) {
     why_given_up_ = "they are off";
     explained_ = {why_given_up_};
     has_advised_ = true;
@@ -119,8 +118,7 @@ void Snapshots::on_written(const Progress& progress, int node, JsonFields& messa
 }
 
 double Snapshots::interval_seconds(double stall_seconds, double write_seconds) const {
-  if (option_ == "off") return std::numeric_limits<double>::infinity();
-  return parse_number<double>(option_).value_or(
+  return job_.settings.snapshot_seconds.value_or(
       run_.failure_rate.best_interval_seconds(stall_seconds, write_seconds, now()));
 }
 
@@ -194,7 +192,7 @@ std::string Snapshots::reason_against(const Progress& progress, double interval)
   if (!attempt_.obstacle.empty()) return attempt_.obstacle;
   if (attempt_.offers < progress.world_size() || attempt_.ended_stage >= attempt_.stage)
     return "they need a Trainer of transformers, or torchtitan with checkpoints";
-  if (option_ != "auto") return "";
+  if (job_.settings.snapshot_seconds) return "";
   // Before the script's first checkpoint in this stage, it is unknown whether the script can save,
   // and what else it would load from a checkpoint.
   const Save* const own = own_checkpoint();
@@ -234,7 +232,7 @@ bool Snapshots::accepts(const Landing& landing) {
 // A script that saves between epochs may resume exactly only there.
 bool Snapshots::accepts_data(const Progress& progress) {
   if (!is_loaded() || !progress.differences().contains("data") ||
-      option(run_.config, "resume-check") != "stop")
+      job_.settings.resume_check != Settings::ResumeCheckMode::stop)
     return true;
   reject("a resume from one changes the data. To accept that: --resume-check warn",
          /*is_final=*/true);

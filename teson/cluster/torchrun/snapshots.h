@@ -95,7 +95,6 @@ class Snapshots {
   const RunContext& run_;
   JobProgress& job_;
   Notes& notes_ = job_.history.notes;
-  const std::string option_;
   Attempt attempt_;
   int processes_ = 0;
   Cost cost_;

@@ -170,6 +170,7 @@ class Failed(NodeReport):
     rank: int
     cause: str
     traceback: str
+    is_scripts_status: bool  # The cause is an exit code, and stands for no signal.
 
 
 @dataclass

@@ -4,7 +4,6 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "teson/cluster/torchrun/failures.h"
 #include "teson/cluster/torchrun/lifecycle.h"
 #include "teson/cluster/torchrun/repetition.h"
 #include "teson/cluster/torchrun/stalls.h"
@@ -24,36 +23,6 @@ TEST(AttemptLifecycle, a_kill_follows_a_signal_but_nothing_follows_a_kill) {
     EXPECT_TRUE(life.advance(event));
   EXPECT_EQ(life.phase(), Lifecycle::Phase::over);
   EXPECT_TRUE(life.was_killed());
-}
-
-TEST(RestartPolicy, decides_by_the_cause_and_by_what_a_restart_would_gain) {
-  const RankFailure raised{0, "PermissionError: no upload", "Traceback"};
-  const RankFailure victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
-  const RankFailure killed{0, "SIGKILL"};
-  struct Row {
-    FailedAttempt attempt;
-    int attempts;  // until the run ends, if each fails alike
-    const char* reason;
-  };
-  for (const Row& row : std::vector<Row>{
-           {{raised}, 3, "3 attempts failed"},
-           {{killed}, 10, "10 attempts failed"},
-           {{.failure = raised, .may_get_further = true}, 21, "--max-restarts 20 is used up"},
-           {{.failure = raised, .has_only_final_export = true}, 1, "from step 0 again"},
-           {{.failure = victim, .has_only_final_export = true}, 3, "3 attempts failed"},
-           {{.failure = killed, .has_only_final_export = true}, 10, "10 attempts failed"}}) {
-    RestartPolicy policy(20);
-    for (int attempt = 1; attempt < row.attempts; ++attempt)
-      EXPECT_EQ(policy.decide(row.attempt).why_final, "") << row.reason;
-    EXPECT_THAT(policy.decide(row.attempt).why_final, testing::HasSubstr(row.reason));
-  }
-}
-
-TEST(RestartPolicy, avoids_a_host_after_its_second_failure) {
-  RestartPolicy policy(20);
-  for (const char* const host : {"a", "", "b", ""})
-    EXPECT_FALSE(policy.decide({{0, "SIGKILL"}, host}).avoids_host);
-  EXPECT_TRUE(policy.decide({{0, "SIGKILL"}, "a"}).avoids_host);
 }
 
 TEST(Repetition, begins_a_new_run_only_for_other_work) {

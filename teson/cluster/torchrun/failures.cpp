@@ -2,18 +2,9 @@
 
 #include <algorithm>
 #include <array>
-#include <cstddef>
-#include <utility>
-
-#include <fmt/format.h>
-
-#include "teson/cluster/control/group_restarts.h"
 
 namespace teson::cluster::torchrun {
 namespace {
-
-// The second try shows that the failure repeats, and the third is made on a spare if there is one.
-constexpr std::size_t tries_alike_max = 3;
 
 bool is_of_machine(const std::string& cause) {
   return cause.starts_with("hang") || cause.starts_with("SIGKILL") ||
@@ -34,12 +25,17 @@ bool is_victim(const RankFailure& failure) {
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier) {
   const std::string& cause = failure.cause;
   // An inner launcher exits with the same status, whatever has happened.
-  const bool repeats = cause == earlier && !failure.traceback.empty();
+  const bool repeats =
+      cause == earlier && (!failure.traceback.empty() || failure.is_scripts_status);
   return !is_of_machine(cause) && !is_victim(failure) && !repeats;
 }
 
 bool is_own_exception(const RankFailure& failure) {
   return !failure.traceback.empty() && !is_of_machine(failure.cause) && !is_victim(failure);
+}
+
+bool is_own_failure(const RankFailure& failure) {
+  return is_own_exception(failure) || failure.is_scripts_status;
 }
 
 bool is_disk_full(const RankFailure& failure) {
@@ -62,28 +58,6 @@ RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set
   if (!suspects.empty()) return {*suspects.begin(), "hang", failures.front().traceback};
   const auto aborted = std::ranges::find(failures, "SIGABRT", &RankFailure::cause);
   return aborted != failures.end() ? *aborted : failures.front();
-}
-
-bool Streak::is_hopeless_after(const std::string& cause, std::int64_t furthest_step) {
-  if (std::exchange(step_, furthest_step) != furthest_step) kinds_.clear();
-  // An exception's message may hold addresses or sizes that change.
-  const std::string kind = cause.substr(0, cause.find(':'));
-  kinds_.insert(kind);
-  return length() >= GroupRestarts::kills_max ||
-         (kind != "SIGKILL" && kinds_.count(kind) >= tries_alike_max);
-}
-
-RestartPolicy::Decision RestartPolicy::decide(const FailedAttempt& attempt) {
-  if (restarts_++ == restarts_max_)
-    return {fmt::format("--max-restarts {} is used up", restarts_max_)};
-  if (attempt.has_only_final_export && is_own_exception(attempt.failure))
-    return {"the script had exported its weights, and a restart would train from step 0 again"};
-  if (attempt.may_get_further) streak_ = {};
-  if (streak_.is_hopeless_after(attempt.failure.cause, attempt.furthest_step))
-    return {fmt::format("{} attempts failed without a new step that we could see, so the run ends",
-                        streak_.length())};
-  if (!attempt.host.empty()) failed_hosts_.insert(attempt.host);
-  return {.avoids_host = failed_hosts_.count(attempt.host) > 1};
 }
 
 }  // namespace teson::cluster::torchrun

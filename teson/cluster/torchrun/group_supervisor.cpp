@@ -33,6 +33,8 @@ bool GroupSupervisor::runs() const {
 }
 
 void GroupSupervisor::begin_attempt() {
+  // An attempt that has lost a host, or was restarted on purpose, has still made its steps.
+  if (!attempt_.is_concluded && progress().count() > 0) conclude({});
   attempt_ = {.instance = group().instance};
   nodes_.begin_attempt();
   diagnosis_.reset();
@@ -96,7 +98,8 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return;
     case NodeReport::failed:
       return attempt_.teardown.on_failed(
-          {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node},
+          {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node,
+           message.flag("is_scripts_status")},
           now());
     case NodeReport::exited:
       attempt_.teardown.on_exited(node, message.flag("clean"), message.flag("survives"), now());
@@ -407,7 +410,7 @@ Duration GroupSupervisor::cost_of_restart() const {
   const bool is_known_to_resume = attempt_.is_in_stage ||
                                   (saves_->can_save() && !saves_->is_for_script()) ||
                                   history_.notes.has_resumed || !settings_.resume.empty();
-  if (!is_known_to_resume || attempt_.has_own_timeout || !restart_policy_.has_restarts_left())
+  if (!is_known_to_resume || attempt_.has_own_timeout || !has_restarts_left())
     return Duration::max();
   if (history_.newest_complete_save(Save::Content::state) != nullptr ||
       !history_.notes.snapshot.path.empty())
@@ -499,7 +502,7 @@ void GroupSupervisor::decide() {
           "not checked: --check needs a checkpoint with three optimizer steps after it, but the "
           "script has ended");
     } else {
-      resumption_.on_success(/*has_work_left=*/attempt_.is_in_stage || attempt_.was_signalled);
+      on_success();
     }
   }
   if (attempt_.sequel.run_end) fallback_.give_up(*attempt_.sequel.run_end);
@@ -515,6 +518,7 @@ std::string GroupSupervisor::blame() {
   first.node = culprit.value_or(first.node.value_or(attempt_.node_of[first.rank]));
   const std::string host = nodes_.host(*first.node);
   const bool is_launcher = std::ssize(attempt_.node_of) > attempt_.processes && !has_suspects;
+  first.is_scripts_status &= std::ssize(attempt_.node_of) == attempt_.processes;
   const std::string who = is_launcher ? "the launcher" : fmt::format("rank {}", first.rank);
   std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
   if (first.cause == hang_of_all) cause = hang_of_all;
@@ -522,6 +526,32 @@ std::string GroupSupervisor::blame() {
   if (job_.said.insert(first.traceback).second) run_.journal.show(first.traceback);
   run_.journal.died(replica_, cause, now());
   return cause;
+}
+
+Outcome GroupSupervisor::conclude(EndedAttempt attempt) {
+  attempt_.is_concluded = true;
+  attempt.first_step = progress().first_step();
+  attempt.last_step = progress().step();
+  attempt.furthest_step = furthest_step_;
+  attempt.saved_step = history_.highest_saved_step();
+  // A group of torchft is healed past its own steps and saves, so they say nothing about its work.
+  if (settings_.uses_torchft) attempt.first_step = attempt.last_step;
+  ended_.push_back(std::move(attempt));
+  return decide_outcome(ended_, settings_.restarts_max);
+}
+
+void GroupSupervisor::on_success() {
+  const Outcome outcome = conclude({});
+  if (outcome.kind == Outcome::Kind::failed) return refuse(outcome.reason);
+  resumption_.on_success(/*has_work_left=*/attempt_.is_in_stage || attempt_.was_signalled);
+}
+
+// After its second failure, the script is still the likelier cause. So a spare is preferred, but
+// the host gets no record.
+void GroupSupervisor::suspect(const std::string& host) {
+  parts_.suspects.add(host);
+  failed_hosts_.insert(host);
+  if (failed_hosts_.count(host) > 1) parts_.cordon.add(host, Cordon::Reason::suspect);
 }
 
 void GroupSupervisor::on_failure() {
@@ -537,7 +567,9 @@ void GroupSupervisor::on_failure() {
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
     run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
   if (is_disk_full(first)) snapshots_.give_up("a disk is full");
-  if (resumption_.on_failure(first)) return;
+  const Resumption::Excuse excuse = resumption_.on_failure(first, has_restarts_left());
+  if (excuse == Resumption::Excuse::checkpoint) conclude({.failure = first, .falls_back = true});
+  if (excuse != Resumption::Excuse::none) return;
 
   // Without steps to go by, a long attempt or a new checkpoint is progress.
   const std::vector<std::string>& choice = resumption_.choice().paths;
@@ -545,21 +577,20 @@ void GroupSupervisor::on_failure() {
   const bool was_long = now() - attempt_.began - attempt_.stalls.stalled() > unseen_progress_min;
   const bool has_culprit = diagnosis_ && diagnosis_->culprit();
   const bool points_to_host = !attempt_.stalls.lasting_suspects().empty() || !has_hidden_cause();
-  const FailedAttempt failed{
-      .failure = first,
-      .host = points_to_host ? nodes_.host(*first.node) : "",
-      .furthest_step = furthest_step_,
-      .may_get_further = (history_.steps.empty() && (has_saved || was_long)) ||
-                         (attempt_.teardown.may_be_slow() && !has_culprit),
-      .has_only_final_export =
-          !attempt_.is_in_stage && history_.has_only_export_of(progress().step())};
-  const auto [why_final, avoids_host] = restart_policy_.decide(failed);
-  if (avoids_host) parts_.cordon.add(failed.host, Cordon::Reason::suspect);
-  if (why_final.empty()) return parts_.suspects.add(failed.host);
+  const Outcome outcome =
+      conclude({.failure = first,
+                .may_get_further = (history_.steps.empty() && (has_saved || was_long)) ||
+                                   (attempt_.teardown.may_be_slow() && !has_culprit),
+                .has_only_final_export =
+                    !attempt_.is_in_stage && history_.has_only_export_of(progress().step())});
+  if (outcome.kind == Outcome::Kind::restarts) {
+    if (points_to_host) suspect(nodes_.host(*first.node));
+    return;
+  }
   // OpenCLIP, for one, refuses its existing folder unless it is told to resume.
   const bool may_need_resume = !history_.saves.empty() && progress().count() == 0 && choice.empty();
   give_up(
-      why_final +
+      outcome.reason +
       (may_need_resume
            ? ". If the script needs arguments to go on from its checkpoint, name them with --resume"
            : ""));

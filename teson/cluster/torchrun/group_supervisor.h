@@ -11,9 +11,9 @@
 
 #include "teson/base/random.h"
 #include "teson/cluster/torchrun/diagnosis.h"
-#include "teson/cluster/torchrun/failures.h"
 #include "teson/cluster/torchrun/lifecycle.h"
 #include "teson/cluster/torchrun/options.h"
+#include "teson/cluster/torchrun/outcome.h"
 #include "teson/cluster/torchrun/pace.h"
 #include "teson/cluster/torchrun/restart_check.h"
 #include "teson/cluster/torchrun/resumption.h"
@@ -68,6 +68,7 @@ class GroupSupervisor {
     std::map<int, std::string> stacks{};
 
     Teardown teardown{};
+    bool is_concluded = false;
     std::optional<RankFailure> first_failure{};  ///< the root cause, once all nodes have ended
   };
 
@@ -112,6 +113,11 @@ class GroupSupervisor {
   void report_survivors();
   /// Records the first failure, and returns its description.
   std::string blame();
+  bool has_restarts_left() const { return count_failures(ended_) < settings_.restarts_max; }
+  /// Adds the steps to `attempt`, which is the current one, and decides what follows it.
+  Outcome conclude(EndedAttempt attempt);
+  void on_success();
+  void suspect(const std::string& host);
   void on_failure();
   void on_attempt_end();
 
@@ -133,7 +139,8 @@ class GroupSupervisor {
   int attempts_ = 0;
   int size_ = run_.config.cluster.shards;  ///< the last attempt's number of nodes
   std::int64_t furthest_step_ = 0;
-  RestartPolicy restart_policy_{settings_.restarts_max};
+  std::vector<EndedAttempt> ended_;
+  std::multiset<std::string> failed_hosts_;
   std::vector<std::string> last_choice_;
   HangLimit hang_limit_{settings_.hang_timeout,
                         std::chrono::seconds(history_.notes.hang_limit_seconds)};

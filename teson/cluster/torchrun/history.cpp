@@ -167,6 +167,13 @@ const Save* History::newest_complete_save(Save::Content least) const {
   return found == saves.rend() ? nullptr : &*found;
 }
 
+std::int64_t History::highest_saved_step() const {
+  std::int64_t step = samples.empty() ? 0 : samples.rbegin()->first;
+  for (const Save& save : saves)
+    step = std::max(step, save.step);
+  return step;
+}
+
 bool History::has_only_export_of(std::int64_t step) const {
   return !saves.empty() && saves.back().step == step && saves.back().is_written &&
          std::ranges::count(saves, Save::Content::state, &Save::content) == 0;

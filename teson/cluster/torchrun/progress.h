@@ -56,6 +56,8 @@ class Progress {
   /// The steps that all ranks have made in this attempt, and the job's step after them.
   std::int64_t count() const { return count_; }
   std::int64_t step() const { return base_ ? *base_ + count_ : 0; }
+  /// The job's step before this attempt's first one, or `step()` until that is known.
+  std::int64_t first_step() const { return first_ ? first_->step - 1 : step(); }
   /// The job's step for the fields "rank" and "step", once the verdict is in.
   std::int64_t step_of(JsonFields& message) const;
   /// The class name of the script's optimizer; empty for a hand-written optimizer.

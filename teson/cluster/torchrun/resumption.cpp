@@ -140,23 +140,23 @@ void Resumption::on_success(bool has_work_left) {
   job_.record_notes(/*is_durable=*/true);
 }
 
-bool Resumption::on_failure(const RankFailure& failure) {
+Resumption::Excuse Resumption::on_failure(const RankFailure& failure, bool may_restart) {
   if (!progress_->awaits_verdict()) {
     last_training_failure_ = failure.cause;
-    return false;
+    return Excuse::none;
   }
   const bool has_failed_to_load = !job_.settings.uses_torchft &&
                                   may_be_from_loading(failure, last_training_failure_) &&
                                   (progress_->count() == 0 || progress_->landing().step == 0);
-  if (snapshots_.on_failed_start(has_failed_to_load)) return true;
-  if (!has_failed_to_load) return false;
+  if (snapshots_.on_failed_start(has_failed_to_load)) return Excuse::our_choice;
+  if (!has_failed_to_load) return Excuse::none;
   // The script got --resume all the same, since it may have moved its checkpoints to a bucket.
   if (job_.repetition && job_.repetition->was_completed && job_.repetition->has_lost_checkpoints &&
       !choice_.words.empty()) {
     begin_new_run("the earlier run's checkpoints are gone");
-    return true;
+    return Excuse::our_choice;
   }
-  return fallback_.on_failed_start(choice_);
+  return may_restart && fallback_.on_failed_start(choice_) ? Excuse::checkpoint : Excuse::none;
 }
 
 void Resumption::begin_new_run(const std::string& reason) {

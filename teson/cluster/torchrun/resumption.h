@@ -44,8 +44,15 @@ class Resumption {
   Sequel on_end_without_steps();
   /// All ranks have succeeded. `has_work_left`: they have exited early, as at a time limit.
   void on_success(bool has_work_left);
-  /// Returns whether the checkpoint gets the blame, so that the next attempt tries without it.
-  bool on_failure(const RankFailure& failure);
+  /// What a failed attempt is put down to, if its start from a saved state has failed. The next
+  /// attempt then tries without that state.
+  enum class Excuse : std::uint8_t {
+    none,
+    our_choice,  ///< a snapshot, or a --resume that Tesón should not have added
+    checkpoint,
+  };
+  /// `may_restart`: --max-restarts allows another attempt.
+  Excuse on_failure(const RankFailure& failure, bool may_restart);
 
   const std::string& label() const { return label_; }
   const Choice& choice() const { return choice_; }

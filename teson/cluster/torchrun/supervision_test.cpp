@@ -25,13 +25,6 @@ TEST(Torchrun, a_victim_that_reports_first_is_not_blamed) {
   EXPECT_EQ(first_cause({of_torchft, {0, "SIGKILL"}}, {}).rank, 0);
 }
 
-TEST(Torchrun, a_new_step_ends_a_streak_of_failures) {
-  Streak streak;
-  for (const int step : {5, 5, 6, 6})
-    EXPECT_FALSE(streak.is_hopeless_after("OutOfMemoryError: 2 GiB", step));
-  EXPECT_TRUE(streak.is_hopeless_after("OutOfMemoryError: 3 GiB", 6));
-}
-
 TEST(Torchrun, a_torchft_resume_is_located_by_the_weights_before_the_managers_count) {
   using enum Landing::Kind;
   const auto state = [](std::int64_t digest, std::uint64_t signs, std::int64_t optimizer) {

@@ -273,16 +273,27 @@ class Launched:
             cause = names.get(code, f"exit code {code}")
             # A shell or a further launcher between the node and the victim exits with a code.
             may_be_killed = code == -signal.SIGKILL or code > 0
-            if may_be_killed and count_oom_kills() > self._oom_kills_before:
+            is_oom = may_be_killed and count_oom_kills() > self._oom_kills_before
+            if is_oom:
                 cause += ": probably an OOM kill; the job needs more host memory than it may have"
-            self._report_failure(cause)
+            # A shell reports its child's signal as a code above 128.
+            self._report_failure(cause, is_scripts_status=0 < code < 128 and not is_oom)
         # A handler of the signal may have saved, and then exited with any status.
         is_orderly = is_obedient and not self._is_killed and not self._has_raised
         is_clean = code == 0 or (is_orderly and (code > 0 or not self.has_written))
         self._controller.send(messages.Exited(clean=is_clean, survives=code is None))
 
-    def _report_failure(self, cause: str, traceback: str = "") -> None:
-        self._controller.send(messages.Failed(rank=self.rank, cause=cause, traceback=traceback))
+    def _report_failure(
+        self, cause: str, traceback: str = "", is_scripts_status: bool = False
+    ) -> None:
+        self._controller.send(
+            messages.Failed(
+                rank=self.rank,
+                cause=cause,
+                traceback=traceback,
+                is_scripts_status=is_scripts_status,
+            )
+        )
 
 
 class Watchdog:

@@ -1,0 +1,120 @@
+#include "teson/cluster/torchrun/outcome.h"
+
+#include <algorithm>
+#include <ranges>
+#include <string_view>
+
+#include <fmt/format.h>
+
+#include "teson/base/lines.h"
+#include "teson/cluster/control/group_restarts.h"
+
+namespace teson::cluster::torchrun {
+namespace {
+
+using Attempts = std::span<const EndedAttempt>;
+
+// The second try shows that the failure repeats, and the third is made on a spare if there is one.
+constexpr int tries_alike_max = 3;
+
+bool has_made_steps(const EndedAttempt& attempt) {
+  return attempt.last_step > attempt.first_step;
+}
+
+// An exception's message may hold addresses or sizes that change.
+std::string_view kind_of(const RankFailure& failure) {
+  return std::string_view(failure.cause).substr(0, failure.cause.find(':'));
+}
+
+// The kind of the failure, and the frames of its traceback.
+std::string place_of(const RankFailure& failure) {
+  std::string place(kind_of(failure));
+  for (std::string_view rest = failure.traceback; !rest.empty();)
+    if (const auto line = take_line(rest); line.starts_with("  File ")) place += line;
+  return place;
+}
+
+// A script that resumes without any work left has not run what followed its last checkpoint.
+Outcome after_success(Attempts attempts) {
+  const auto newest_first = std::views::reverse(attempts);
+  const auto trained = std::ranges::find_if(newest_first, has_made_steps);
+  if (trained == newest_first.begin() || trained == newest_first.end())
+    return {Outcome::Kind::completed};
+  const std::string ending = "the restart has ended without a step, but an earlier attempt ";
+  if (trained->failure && is_own_failure(*trained->failure)) {
+    return {Outcome::Kind::failed,
+            fmt::format(
+                "{}failed after step {} with {}. What failed was not run again, so fix that error",
+                ending, trained->last_step, trained->failure->cause)};
+  }
+  if (trained->last_step > attempts.back().saved_step) {
+    return {Outcome::Kind::failed,
+            fmt::format("{}had trained up to step {} without saving it. Make the script resume "
+                        "when its output exists, or name the arguments for that with --resume",
+                        ending, trained->last_step)};
+  }
+  return {Outcome::Kind::completed};
+}
+
+// Whether the last attempt has failed behind a save, at the same place as the script's previous
+// failure of its own, which a restart then skipped.
+bool repeats_skipped_failure(Attempts attempts) {
+  const EndedAttempt& last = attempts.back();
+  if (!is_own_failure(*last.failure) || !has_made_steps(last) || last.last_step > last.saved_step)
+    return false;
+  std::int64_t resumed_at = last.first_step;
+  for (const EndedAttempt& earlier : std::views::reverse(attempts.first(attempts.size() - 1))) {
+    if (!has_made_steps(earlier)) continue;
+    if (earlier.failure && is_own_failure(*earlier.failure))
+      return resumed_at >= earlier.last_step &&
+             place_of(*earlier.failure) == place_of(*last.failure);
+    resumed_at = earlier.first_step;
+  }
+  return false;
+}
+
+// Returns the number of failures since the last new step, if another attempt would fail too.
+std::optional<int> hopeless_streak(Attempts attempts) {
+  const EndedAttempt& last = attempts.back();
+  int failures = 0;
+  int alike = 0;
+  for (const EndedAttempt& each : std::views::reverse(attempts)) {
+    if (each.furthest_step != last.furthest_step) break;
+    if (!each.failure || each.falls_back) continue;
+    ++failures;
+    if (kind_of(*each.failure) == kind_of(*last.failure)) ++alike;
+    if (each.may_get_further) break;
+  }
+  const bool is_hopeless = failures >= GroupRestarts::kills_max ||
+                           (kind_of(*last.failure) != "SIGKILL" && alike >= tries_alike_max);
+  return is_hopeless ? std::optional(failures) : std::nullopt;
+}
+
+}  // namespace
+
+int count_failures(Attempts attempts) {
+  const auto has_failed = [](const EndedAttempt& attempt) { return attempt.failure.has_value(); };
+  return static_cast<int>(std::ranges::count_if(attempts, has_failed));
+}
+
+Outcome decide_outcome(Attempts attempts, int restarts_max) {
+  const EndedAttempt& last = attempts.back();
+  if (!last.failure) return after_success(attempts);
+  if (count_failures(attempts) > restarts_max)
+    return {Outcome::Kind::failed, fmt::format("--max-restarts {} is used up", restarts_max)};
+  if (last.falls_back) return {Outcome::Kind::restarts};
+  if (last.has_only_final_export && is_own_exception(*last.failure))
+    return {Outcome::Kind::failed,
+            "the script had exported its weights, and a restart would train from step 0 again"};
+  if (repeats_skipped_failure(attempts))
+    return {Outcome::Kind::failed,
+            "the script has failed here after its previous save too, and each restart skips the "
+            "code that fails, so the run ends"};
+  if (const auto failures = hopeless_streak(attempts))
+    return {Outcome::Kind::failed,
+            fmt::format("{} attempts failed without a new step that we could see, so the run ends",
+                        *failures)};
+  return {Outcome::Kind::restarts};
+}
+
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,106 @@
+#include "teson/cluster/torchrun/outcome.h"
+
+#include <string>
+#include <vector>
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+namespace teson::cluster::torchrun {
+namespace {
+
+const RankFailure in_validation{0, "KeyError: 'accuracy'", "  File \"train.py\", line 9\nKeyError"};
+const RankFailure in_upload{0, "KeyError: 'token'", "  File \"train.py\", line 30\nKeyError"};
+const RankFailure by_exit{.cause = "exit code 1", .is_scripts_status = true};
+const RankFailure of_launcher{.cause = "exit code 1"};
+const RankFailure as_victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
+const RankFailure by_kill{0, "SIGKILL"};
+
+// An attempt of a script that saves after every tenth step.
+EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFailure> failure = {}) {
+  return {.failure = std::move(failure),
+          .first_step = first,
+          .last_step = last,
+          .furthest_step = last,
+          .saved_step = last / 10 * 10};
+}
+
+struct OutcomeRow {
+  std::vector<EndedAttempt> attempts;  // Each but the last is followed by a restart.
+  Outcome::Kind kind;
+  const char* reason = "";
+};
+
+void expect_outcomes(const std::vector<OutcomeRow>& rows) {
+  for (const OutcomeRow& row : rows) {
+    SCOPED_TRACE(testing::Message() << "row " << &row - rows.data());
+    for (std::size_t count = 1; count < row.attempts.size(); ++count)
+      EXPECT_EQ(decide_outcome({row.attempts.data(), count}, 20).kind, Outcome::Kind::restarts);
+    const Outcome outcome = decide_outcome(row.attempts, 20);
+    EXPECT_EQ(outcome.kind, row.kind);
+    EXPECT_THAT(outcome.reason, testing::HasSubstr(row.reason));
+  }
+}
+
+TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not_fail) {
+  using Kind = Outcome::Kind;
+  expect_outcomes({
+      {{steps(0, 0)}, Kind::completed},
+      {{steps(0, 0, in_upload), steps(0, 0)}, Kind::completed},
+      {{steps(0, 30, by_kill), steps(30, 30)}, Kind::completed},
+      {{steps(0, 30, of_launcher), steps(30, 30)}, Kind::completed},
+      {{steps(0, 30, by_kill), steps(30, 30, in_upload), steps(30, 30)}, Kind::completed},
+      {{steps(0, 30, in_validation), steps(30, 30)}, Kind::failed, "with KeyError: 'accuracy'"},
+      {{steps(0, 30, by_exit), steps(30, 30, by_kill), steps(30, 30)}, Kind::failed, "exit code 1"},
+      {{steps(0, 14, by_kill), steps(10, 10)}, Kind::failed, "up to step 14 without saving"},
+      {{steps(0, 4, by_kill), steps(0, 0)}, Kind::failed, "up to step 4 without saving"},
+  });
+  const std::vector after_a_lost_host{steps(0, 14), steps(10, 10)};
+  EXPECT_EQ(decide_outcome(after_a_lost_host, 0).kind, Kind::failed);
+}
+
+TEST(Outcome, a_failure_that_restarts_skip_ends_the_run_when_it_repeats) {
+  using Kind = Outcome::Kind;
+  const char* const skips = "each restart skips";
+  expect_outcomes({
+      {{steps(0, 10, in_validation), steps(10, 40)}, Kind::completed},
+      {{steps(0, 10, in_validation), steps(10, 20, in_validation)}, Kind::failed, skips},
+      {{steps(0, 10, by_exit), steps(10, 20, by_exit)}, Kind::failed, skips},
+      {{steps(0, 10, in_validation), steps(10, 14, by_kill), steps(10, 20, in_validation)},
+       Kind::failed,
+       skips},
+      {{steps(0, 10, in_validation), steps(10, 20, in_upload)}, Kind::restarts},
+      {{steps(0, 10, by_kill), steps(10, 20, by_kill)}, Kind::restarts},
+      {{steps(0, 14, in_validation), steps(10, 24, in_validation)}, Kind::restarts},
+      // The first save was torn, so the restart has repeated what failed.
+      {{steps(0, 20, in_upload), steps(10, 30, in_upload)}, Kind::restarts},
+  });
+}
+
+TEST(Outcome, failures_without_a_new_step_end_the_run) {
+  using Kind = Outcome::Kind;
+  const auto times = [](std::size_t count, const EndedAttempt& attempt) {
+    return std::vector(count, attempt);
+  };
+  expect_outcomes({
+      {times(3, {in_upload}), Kind::failed, "3 attempts failed"},
+      {times(10, {by_kill}), Kind::failed, "10 attempts failed"},
+      {times(21, {.failure = in_upload, .may_get_further = true}), Kind::failed,
+       "--max-restarts 20 is used up"},
+      {times(21, {.failure = in_upload, .falls_back = true}), Kind::failed,
+       "--max-restarts 20 is used up"},
+      {times(1, {.failure = in_upload, .has_only_final_export = true}), Kind::failed,
+       "from step 0 again"},
+      {times(3, {.failure = as_victim, .has_only_final_export = true}), Kind::failed,
+       "3 attempts failed"},
+      {times(10, {.failure = by_kill, .has_only_final_export = true}), Kind::failed,
+       "10 attempts failed"},
+      {{steps(0, 5, in_upload), steps(0, 5, in_upload), steps(0, 6, in_upload),
+        steps(0, 6, in_upload), steps(0, 6, in_validation)},
+       Kind::failed,
+       "3 attempts failed"},
+  });
+}
+
+}  // namespace
+}  // namespace teson::cluster::torchrun

@@ -1,0 +1,41 @@
+"""A restart hides no failure of the script's own, and signals act as under torchrun."""
+
+import signal
+
+import pytest
+from interpreter import PACKAGE
+from torchrunning import MATCHES, SCRIPTS, TWO, expect, start
+
+pytestmark = [pytest.mark.slow, pytest.mark.forks("torch")]
+
+
+def run_with(case, habit, *options):
+    words = [*TWO, "--snapshots=off", *options, SCRIPTS / "endings.py", habit]
+    return start(case, *words, PYTHONPATH=PACKAGE)
+
+
+@pytest.mark.parametrize(
+    ("habit", "said", "saved_step"),
+    [
+        ("always_raises", "KeyError: 'accuracy'; the script has failed here after", 20),
+        ("always_exits", "exit code 1; the script has failed here after", 20),
+        ("skips_existing", "without saving it", 10),
+    ],
+)
+def test_a_job_that_has_not_done_its_work_fails_and_keeps_its_checkpoint(
+    case, habit, said, saved_step
+):
+    import torch
+
+    run = expect(run_with(case, habit), 1, said)
+    assert run.summary()["status"] == "failed"
+    assert torch.load(case.folder / "out/last.pt")[0] == saved_step
+
+
+def test_a_restart_without_work_left_does_not_hide_an_exception(case):
+    expect(run_with(case, "raises_at_the_end"), 1, "failed after step 40 with KeyError")
+
+
+def test_a_single_exception_after_a_save_is_survived(case):
+    run = expect(run_with(case, "raises_once"), 0, f"from step 10 ({MATCHES}")
+    assert run.summary()["steps"] == 40

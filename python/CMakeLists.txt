@@ -30,6 +30,13 @@ endfunction()
 teson_rank_library(teson_python rank engines/make_engine.cpp)
 target_compile_definitions(teson_python PRIVATE TESON_TORCH_VERSION="${torch_version}")
 
+# The ranks of `teson torchrun` load it, so it needs nothing but libc.
+add_library(teson_python_sigterm MODULE sigterm.cpp)
+target_link_libraries(teson_python_sigterm PRIVATE teson::compile)
+target_link_options(teson_python_sigterm PRIVATE -Wl,--as-needed)
+set_target_properties(teson_python_sigterm PROPERTIES PREFIX "" OUTPUT_NAME sigterm LIBRARY_OUTPUT_DIRECTORY ${package}/teson)
+add_dependencies(teson_python teson_python_sigterm)
+
 file(GLOB sources CONFIGURE_DEPENDS actors/*.cpp)
 add_library(teson_python_actors MODULE ${sources})
 teson_unity(teson_python_actors)
@@ -47,7 +54,7 @@ configure_file(pyproject.toml.in ${package}/pyproject.toml @ONLY)
 # What `pip install .` adds to the Python sources. teson/cluster/installed_torch.h explains torch_version.
 if(SKBUILD)
   set_target_properties(teson teson_python teson_python_actors PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
-  install(TARGETS teson teson_python teson_python_actors RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)
+  install(TARGETS teson teson_python teson_python_actors teson_python_sigterm RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)
 endif()
 if(NOT TARGET teson-worker)
   return()

@@ -39,3 +39,29 @@ def test_a_restart_without_work_left_does_not_hide_an_exception(case):
 def test_a_single_exception_after_a_save_is_survived(case):
     run = expect(run_with(case, "raises_once"), 0, f"from step 10 ({MATCHES}")
     assert run.summary()["steps"] == 40
+
+
+@pytest.mark.cold
+def test_a_forked_child_dies_of_sigterm(case):
+    expect(run_with(case, "forks", "--max-restarts=0"), 0)
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize("habit", ["signals_itself", "is_signalled"])
+def test_a_sigterm_outside_a_preemption_ends_the_rank(case, habit):
+    run = expect(run_with(case, habit), 0, f"from step 10 ({MATCHES}")
+    (failure,) = run.summary()["failures"]
+    assert failure["cause"].startswith("rank 1 on") and failure["cause"].endswith("SIGTERM")
+
+
+@pytest.mark.cold
+def test_a_preemption_saves_although_the_loader_has_workers(case):
+    import torch
+
+    run = run_with(case, "has_workers")
+    run.wait_step(15, 300)
+    done = run.step()
+    run.signal_all(signal.SIGTERM)
+    expect(run, 1, "stopped")
+    assert torch.load(case.folder / "out/last.pt")[0] >= done
+    assert "cannot be asked" not in run.text() and not run.summary()["failures"]

@@ -11,8 +11,6 @@ import functools
 import inspect
 import os
 import shutil
-import signal
-import threading
 from pathlib import Path
 from typing import Any, Callable
 
@@ -23,6 +21,7 @@ from teson.torchrun.checkpoints import usable_checkpoints
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import Work, is_left_alone, is_other_work
 from teson.torchrun.saves import Saves
+from teson.torchrun.sigterm import defer_sigterm
 from teson.torchrun.snapshots import titan as titan_snapshots
 from teson.torchrun.snapshots.compile_caches import CompileCaches
 
@@ -45,21 +44,9 @@ def choose(link: Link, candidates: list[str]) -> str | None:
 
 
 def offer_saves(link: Link, by_script: bool = False) -> None:
-    """Tells the controller that this rank can save on request, and ignores SIGTERM from now on.
-
-    A scheduler may send SIGTERM to every process, and the ranks must stay alive to save.
-    """
-
-    def ignore(*_: Any) -> None:
-        if link.is_detached:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGTERM)
-
+    """Tells the controller that this rank can save on request, also at a preemption."""
     link.guarded(link.join, Claim.TRAINS)
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, ignore)
-        link.send(messages.IgnoresSigterm())
+    link.guarded(defer_sigterm, link)
     link.offer = messages.CanSave(by_script)
     link.send(link.offer)
 

@@ -448,6 +448,7 @@ class Signal(Order):
 class Terminate(Order):
     signal: int
     tests_follow: bool = False  # The controller expects to test the hosts after the ranks' end.
+    is_stop: bool = False  # The job is stopping, so a handler of the script may be about to save.
 
 
 @dataclass
@@ -514,10 +515,6 @@ class Local(Message):
     """A message between a node and its processes, which the controller never sees."""
 
 
-class IgnoresSigterm(Local):
-    """The rank lives through a scheduler's SIGTERM, in order to save on request."""
-
-
 class Released(Local):
     """The job has succeeded, so a process that outlives it goes on without the node."""
 
@@ -562,6 +559,7 @@ class Job(Prepare, Start):
 
     ranks: int  # the number of processes that this node launches
     own_address: str  # the address at which the job's other nodes reach this node
+    sigterm_address: str  # the socket on which the node hears of a deferred SIGTERM
     folder: str  # the working directory
     attempt_began_ns: int
     rank: int = 0  # the rank of the launched process from which this Python descends

@@ -34,6 +34,10 @@ SAVES = STEPS._replace(
     },
     purpose="Sees when a checkpoint begins and ends, and makes `torch.save` of one atomic.",
 )
+LOADERS = STEPS._replace(
+    names={"torch.utils.data._utils.signal_handling": "_set_worker_signal_handlers="},
+    purpose="Keeps a data loader's workers alive for the save at a preemption.",
+)
 SAFETENSORS = Dependency(
     "safetensors",
     "0.8",

@@ -22,6 +22,7 @@ from teson.torchrun.groups.steps import GroupSteps
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import FileAccesses
 from teson.torchrun.saves import Saves
+from teson.torchrun.sigterm import defer_sigterm_of_loaders
 from teson.torchrun.steps import Steps
 
 _CAUSE_CHARACTERS_MAX = 300
@@ -76,6 +77,7 @@ def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
         saves.link.join(Claim.IMPORTS_TORCH)
     saves.link.guarded(saves.steps.install)
     saves.link.guarded(writers.watch_torch, saves, torch)
+    saves.link.guarded(defer_sigterm_of_loaders, saves.link)
     if torch.distributed.is_available():
 
         @patches.PROCESS_GROUPS.wrap("torch.distributed.distributed_c10d:_update_default_pg")

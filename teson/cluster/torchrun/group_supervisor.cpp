@@ -453,7 +453,9 @@ void GroupSupervisor::end_with(Sequel sequel) {
 void GroupSupervisor::terminate(int signal) {
   progress().end();
   if (attempt_.life.advance(signal == SIGKILL ? Event::kill : Event::terminate))
-    nodes_.tell_all(Order::terminate, {{"signal", signal}, {"tests_follow", needs_host_tests()}});
+    nodes_.tell_all(Order::terminate, {{"signal", signal},
+                                       {"tests_follow", needs_host_tests()},
+                                       {"is_stop", parts_.stops.is_stopping()}});
 }
 
 // A host gets no record, since it is fit again once the process has gone.

@@ -26,6 +26,7 @@ from teson.torchrun.node.contract import local_world_size
 from teson.torchrun.node.inputs import InputRecorder
 from teson.torchrun.node.launcher import Launcher
 from teson.torchrun.node.processes import Launched, Python, Watchdog, handles, kill_descendants
+from teson.torchrun.node.sigterms import DeferredSigterms
 from teson.torchrun.node.storage import Storage
 
 _STACK_SECONDS = 0.5
@@ -54,7 +55,10 @@ class Node:
         self._pythons: list[Python] = []
         self._ranks: dict[int, Python] = {}
         self._readers: dict[int, Callable[[], None]] = {_KEEPER: self._read_orders}
+        self._sigterms = DeferredSigterms()
+        self._readers[self._sigterms.socket.fileno()] = self._sigterms.read
         self._is_terminating = False
+        self._is_stop = False  # The ranks are ended for a stop, and not after a failure.
         self._may_have_exits = False  # While False, the loop need not look at each process.
         # Stacks are collected on a thread, since all ranks would seem hung if polls had to wait.
         self._surveys = ThreadPoolExecutor(1)
@@ -71,7 +75,9 @@ class Node:
         while _KEEPER in self._readers:
             outputs = [output for each in self._launched for output in each.outputs]
             waits = (max(0, each.flush_at - time.monotonic()) for each in outputs)
-            self._read_ready(seconds=min([0.5 if self._may_have_exits else 60, *waits]))
+            is_alert = self._may_have_exits or self._sigterms.pending
+            self._read_ready(seconds=min([0.5 if is_alert else 60, *waits]))
+            self._settle_sigterms()
             for output in outputs:
                 if time.monotonic() >= output.flush_at:
                     output.flush()
@@ -89,6 +95,13 @@ class Node:
                     self._readers[descriptor]()
             except EOFError:
                 del self._readers[descriptor]
+
+    def _settle_sigterms(self) -> None:
+        if not self._is_terminating:
+            return self._sigterms.settle()
+        # At a stop, a handler of the script's own may still need a batch before it saves.
+        ranks = {each.pid for each in self._ranks.values()}
+        self._sigterms.settle_at_end(only=ranks if self._is_stop else None)
 
     def _ranks_of(self, launched: Launched) -> list[Python]:
         return [each for each in self._ranks.values() if each.launched is launched]
@@ -128,6 +141,7 @@ class Node:
         if isinstance(order, messages.Signal):
             self._pass_on(order.signal)
         elif isinstance(order, messages.Terminate):
+            self._is_stop = order.is_stop
             self._terminate(order.signal)
             if order.tests_follow:
                 self._checker.start_early()
@@ -185,6 +199,7 @@ class Node:
             **vars(order),
             ranks=self._size,
             own_address=self._address,
+            sigterm_address=self._sigterms.address,
             folder=os.getcwd(),
             attempt_began_ns=time.time_ns(),
         )
@@ -242,8 +257,6 @@ class Node:
                 self._on_rank_report(python, message)
             elif isinstance(message, messages.NodeReport):
                 self._controller.send(message)
-            elif isinstance(message, messages.IgnoresSigterm):
-                python.ignores_sigterm = True
             elif isinstance(message, messages.Staged):
                 python.launched.on_staged(message.path)
             elif isinstance(message, messages.Created):
@@ -299,9 +312,7 @@ class Node:
         if number == signal.SIGKILL:
             self._surveys.submit(lambda: None).result()  # The stacks of a hang come first.
         for launched in self._launched:
-            is_deaf = any(each.ignores_sigterm for each in self._ranks_of(launched))
-            is_at_once = number == signal.SIGKILL or (number == signal.SIGTERM and is_deaf)
-            seconds = 0 if is_at_once else int(self._job.options["shutdown-timeout"])
+            seconds = 0 if number == signal.SIGKILL else int(self._job.options["shutdown-timeout"])
             launched.terminate(number, seconds)
         for python in self._pythons:
             python.gpu_waits = 0  # A handler of the signal gets its time to begin.
@@ -355,6 +366,8 @@ class Node:
 
     def _on_signals(self, numbers: bytes) -> None:
         self._may_have_exits |= signal.SIGCHLD in numbers and bool(self._launched)
+        if signal.SIGTERM in numbers:
+            self._sigterms.on_own_signal()
         if signal.SIGQUIT in numbers:
             self._surveys.submit(self._send_stacks, messages.DumpStacks(), to_keeper=True)
 

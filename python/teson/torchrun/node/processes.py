@@ -82,7 +82,6 @@ class Python:
         self.launched = launched
         self.rank = launched.rank
         self.claim: int = Claim.NONE
-        self.ignores_sigterm = False
         self.is_polled = False
         self.awaits_data = False  # according to the last answer
         self.gpu_waits = 0  # consecutive polls that found the rank stuck behind a collective

@@ -7,6 +7,7 @@
 
 #include "teson/base/enum_value.h"
 #include "teson/base/json.h"
+#include "teson/job/event_fields.h"
 #include "teson/job/records.h"
 #include "teson/job/reports.h"
 
@@ -115,6 +116,9 @@ std::string to_json(const EventRecord& record) {
   put(json, "audit_ms", record.audit_ms);
   put(json, "stall_ms", record.stall_ms);
   put(json, "newest_step", record.newest_step);
+  if (record.failure_kind) json["failure_kind"] = enum_name(*record.failure_kind);
+  put(json, "rank", record.rank);
+  if (record.topic) json["topic"] = enum_name(*record.topic);
   if (record.is_snapshot) json["snapshot"] = true;
   if (record.is_planned) json["planned"] = true;
   for (const auto& [name, time] : record.phases)
@@ -180,6 +184,10 @@ Result<EventRecord> parse_event_record(std::string_view line) {
   record.audit_ms = fields.optional_real("audit_ms");
   record.stall_ms = fields.optional_real("stall_ms");
   record.newest_step = fields.optional_whole<std::int64_t>("newest_step");
+  // A later release may know more kinds and topics.
+  record.failure_kind = enum_value<FailureKind>(fields.optional_text("failure_kind"));
+  record.rank = fields.optional_whole<int>("rank");
+  record.topic = enum_value<Topic>(fields.optional_text("topic"));
   record.is_snapshot = fields.flag("snapshot");
   record.is_planned = fields.flag("planned");
   TESON_TRY_VOID(fields.check());

@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "teson/base/file.h"
+#include "teson/job/event_fields.h"
 #include "teson/job/record_totals.h"
 
 namespace teson::job {
@@ -171,6 +172,7 @@ Result<std::vector<EventRecord>> read_event_records(const std::filesystem::path&
   std::vector<EventRecord> records;
   TESON_TRY_VOID(for_each_line(path, [&](std::string_view line) -> Result<void> {
     TESON_TRY(EventRecord record, parse_event_record(line));
+    classify_stored_event(record);
     records.push_back(std::move(record));
     return {};
   }));

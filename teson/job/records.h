@@ -96,6 +96,10 @@ enum class EventKind : std::uint8_t {
 /// Where the time of a restart went, in the order of its phases.
 using RestartPhases = std::vector<std::pair<std::string, Duration>>;
 
+// event_fields.h defines these.
+enum class FailureKind : std::uint8_t;
+enum class Topic : std::uint8_t;
+
 /// One line of events.jsonl. Fields that are not set are left out of the line.
 struct EventRecord {
   EventKind kind = EventKind::warning;
@@ -119,6 +123,9 @@ struct EventRecord {
   bool is_snapshot = false;  ///< of a checkpoint
   bool is_planned = false;   ///< of a resume that no failure has caused
   RestartPhases phases{};    ///< of a resume; "phases_ms" in the file, which is not read back
+  std::optional<FailureKind> failure_kind{};
+  std::optional<int> rank{};     ///< where a failure of `teson torchrun` began
+  std::optional<Topic> topic{};  ///< of a warning
 };
 
 /// Who computed a lane of a committed step, from which samples.

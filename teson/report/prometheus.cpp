@@ -9,7 +9,9 @@
 #include <fmt/format.h>
 
 #include "teson/base/enum_name.h"
+#include "teson/base/enum_value.h"
 #include "teson/job/config.h"
+#include "teson/job/event_fields.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/size_event.h"
@@ -32,30 +34,13 @@ std::string in_quotes(std::string_view text) {
   return result + '"';
 }
 
-/// The values of the label `kind`. All are there from the start, since `increase()` misses a
-/// series that first appears at 1.
-constexpr const char* failure_kinds[] = {"SIGKILL",
-                                         "SIGTERM",
-                                         "SIGSEGV",
-                                         "SIGABRT",
-                                         "SIGBUS",
-                                         "silent",
-                                         "hang",
-                                         "no_status",
-                                         "no_state",
-                                         "unreachable",
-                                         "mismatch",
-                                         "exit code",
-                                         "the machine's memory ran out",
-                                         "its connection ended",
-                                         takeover_cause,
-                                         "other"};
-
-std::string kind_label(const std::string& cause) {
-  for (const char* const known : failure_kinds) {
-    if (cause.starts_with(known)) return known;
-  }
-  return "other";
+/// Every value has its series from the start, since `increase()` misses one that first appears at 1.
+template <typename Enum>
+std::map<Enum, int> zero_counts() {
+  std::map<Enum, int> counts;
+  for (const std::string& name : enum_texts<Enum>())
+    counts[enum_value<Enum>(name).value()] = 0;
+  return counts;
 }
 
 class Text {
@@ -90,9 +75,8 @@ Result<std::string> prometheus_text(const fs::path& run) {
   TESON_TRY(const job::Config config, job::load_config(paths.config()));
   TESON_TRY(const auto events, job::read_event_records(paths.events()));
   std::map<std::string, int> failures;
-  std::map<std::string, int> kinds;
-  for (const char* const kind : failure_kinds)
-    kinds[kind] = 0;
+  auto kinds = zero_counts<job::FailureKind>();
+  auto topics = zero_counts<job::Topic>();
   std::set<std::string> sick;
   int replicas = config.cluster.replicas;
   for (const auto& event : events) {
@@ -104,8 +88,9 @@ Result<std::string> prometheus_text(const fs::path& run) {
     if (event.kind == job::EventKind::failure || is_takeover(event)) {
       const std::string cause = is_takeover(event) ? takeover_cause : event.cause;
       ++failures[cause];
-      ++kinds[kind_label(cause)];
+      ++kinds[event.failure_kind.value_or(job::FailureKind::controller_lost)];
     }
+    if (event.topic) ++topics[*event.topic];
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);
     if (event.kind == job::EventKind::decision && event.cause == "readmit") sick.erase(event.host);
   }
@@ -135,7 +120,10 @@ Result<std::string> prometheus_text(const fs::path& run) {
     text.add("failures_total", count, "cause", cause);
   text.describe("failures_by_kind_total", "counter", "The same failures, by a fixed set of kinds.");
   for (const auto& [kind, count] : kinds)
-    text.add("failures_by_kind_total", count, "kind", kind);
+    text.add("failures_by_kind_total", count, "kind", label_of(kind));
+  text.describe("warnings_total", "counter", "Warnings that have a topic.");
+  for (const auto& [topic, count] : topics)
+    text.add("warnings_total", count, "topic", enum_name(topic));
   text.describe("sick_machine", "gauge", "1 for each host that was found unhealthy.");
   for (const std::string& host : sick)
     text.add("sick_machine", 1, "host", host);

@@ -9,6 +9,7 @@
 #include "teson/base/enum_name.h"
 #include "teson/base/test_folder.h"
 #include "teson/job/config.h"
+#include "teson/job/event_fields.h"
 #include "teson/job/records.h"
 #include "teson/job/summary.h"
 #include "teson/report/curve.h"
@@ -54,6 +55,7 @@ job::EventRecord event(double seconds, EventKind kind, std::string cause = "") {
   record.kind = kind;
   record.wall_ns = static_cast<std::int64_t>(seconds * 1e9);
   record.cause = std::move(cause);
+  job::classify_stored_event(record);
   return record;
 }
 

@@ -10,7 +10,7 @@
 
 #include <fmt/format.h>
 
-#include "teson/base/contains.h"
+#include "teson/job/event_fields.h"
 #include "teson/job/size_event.h"
 #include "teson/job/summary.h"
 
@@ -87,7 +87,7 @@ class TimelineReader {
         break;
       case warning:
         if (auto* failure = newest_failure();
-            failure != nullptr && event.cause.starts_with("the resume differs"))
+            failure != nullptr && event.topic == job::Topic::resume_differs)
           failure->resume += "; " + event.cause;
         break;
       case decision:
@@ -197,7 +197,7 @@ class TimelineReader {
     } else if (kind == checkpoint) {
       time_.saved(step, stall);
       saved_step_ = step;
-    } else if (kind == warning && contains(event.cause, "waits for another machine")) {
+    } else if (event.topic == job::Topic::waiting_for_host) {
       time_.wait(at, waiting_for_hosts);
     } else if (kind == action && !away_.empty()) {
       if (away_.contains(replica)) ++timeline_.restarts;

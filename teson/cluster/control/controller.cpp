@@ -330,8 +330,7 @@ void Controller::tick_mirror() {
   const auto warning = options_.mirror->tick();
   if (!warning) return parts_.stops.end_at_once({.reason = warning.error().message});
   if (warning->empty()) return;
-  run_.journal.warning(*warning);
-  run_.journal.alert({"checkpoint_failed", *warning});
+  run_.journal.warning(job::Topic::checkpoint_failed, *warning);
 }
 
 void Controller::restart_due() {

@@ -105,7 +105,7 @@ void Cordon::hand_in() {
       continue;
     }
     (void)handed_in_.add(host, run_.furthest_step(), why);  // this session counts it in any case
-    run_.journal.alert({"host_faulty", why, {host}});
+    run_.journal.warning(job::Topic::host_faulty, why, host);
   }
 }
 

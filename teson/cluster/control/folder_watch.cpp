@@ -23,8 +23,7 @@ bool FolderWatch::tick() {
     const std::string text =
         fmt::format("the run folder '{}' does not answer; records and logs wait in memory",
                     folder_.paths().dir.string());
-    journal_.warning(text);
-    journal_.alert({"storage_stalled", text});
+    journal_.warning(job::Topic::storage_stalled, text);
   } else if (reported_stall_ && stall < folder_stall_min) {
     journal_.warning("the run folder answers again, after {:.0f} s",
                      to_seconds(now() - *reported_stall_));

@@ -149,13 +149,12 @@ void Restarter::on_not_respawned(Group& group, const Error& error) {
         fmt::format("starting replica {} again: {}", group.replica, error.message));
   }
   // No host has room for it until a lost one comes back, or another joins. The others train on.
-  if (next.stranded != Stranded::no_host && !cordon_.under_check().empty()) {
-    run_.journal.warning("{} waits for the deep check, since there is no spare",
-                         name_of_replica(run_.config, group.replica));
-  } else if (next.stranded != Stranded::no_host) {
-    run_.journal.warning("{} waits for another machine{}",
-                         name_of_replica(run_.config, group.replica),
-                         cordon_.drained().empty() ? "" : ", or for `teson drain RUN HOST --undo`");
+  if (next.stranded != Stranded::no_host) {
+    std::string wait = "waits for another machine";
+    if (!cordon_.drained().empty()) wait += ", or for `teson drain RUN HOST --undo`";
+    if (!cordon_.under_check().empty()) wait = "waits for the deep check, since there is no spare";
+    run_.journal.warning(job::Topic::waiting_for_host,
+                         fmt::format("{} {}", name_of_replica(run_.config, group.replica), wait));
   }
   groups_.tell(group,
                ReplicaLifecycle::Scheduled{now() + host_again, next.action, Stranded::no_host});

@@ -5,7 +5,9 @@
 
 #include <fmt/format.h>
 
+#include "teson/base/enum_name.h"
 #include "teson/cluster/telemetry/run_console.h"
+#include "teson/job/event_fields.h"
 
 namespace teson::cluster {
 
@@ -31,8 +33,13 @@ void Alerts::add(const job::EventRecord& event) {
     spikes_ = {};
   }
   if (event.kind == failure) add(Alert{"failure", message_of(event)});
-  if (event.kind == warning && event.step)
-    add(Alert{"checkpoint_failed", fmt::format("step {}: {}", *event.step, event.cause)});
+  if (event.topic == job::Topic::checkpoint_failed || event.topic == job::Topic::storage_stalled ||
+      event.topic == job::Topic::host_faulty) {
+    Alert alert{std::string(enum_name(*event.topic)), event.cause};
+    if (event.step) alert.message = fmt::format("step {}: {}", *event.step, event.cause);
+    if (!event.host.empty()) alert.hosts = {event.host};
+    add(std::move(alert));
+  }
   if (event.kind == evidence && !event.replica)
     add(Alert{"host_unhealthy", event.cause, {event.host}});
 }

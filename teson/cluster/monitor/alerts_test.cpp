@@ -3,6 +3,7 @@
 #include <gtest/gtest.h>
 
 #include "teson/base/test_clock.h"
+#include "teson/job/event_fields.h"
 
 namespace teson::cluster {
 namespace {
@@ -14,7 +15,8 @@ TEST(AlertsTest, a_storm_is_summed_up_and_hides_neither_a_host_nor_another_kind)
     alerts.add(job::EventRecord{.kind = job::EventKind::evidence, .host = std::to_string(i % 7)});
     EXPECT_EQ(alerts.take_due().size(), i == 0 ? 1U : 0U);
   }
-  alerts.add(job::EventRecord{.kind = job::EventKind::warning, .step = 3});
+  alerts.add(job::EventRecord{
+      .kind = job::EventKind::warning, .step = 3, .topic = job::Topic::checkpoint_failed});
   EXPECT_EQ(alerts.take_due().at(0).event, "checkpoint_failed");
   clock.advance(std::chrono::minutes(1));
   const Alert sum = alerts.take_due().at(0);

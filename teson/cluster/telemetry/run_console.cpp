@@ -14,6 +14,7 @@
 #include "teson/base/lines.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/torchrun/options.h"
+#include "teson/job/event_fields.h"
 
 namespace teson::cluster {
 namespace {
@@ -46,6 +47,7 @@ std::string message_of(const job::EventRecord& event) {
   if (kind == rejoin) return fmt::format("replica {} is back at step {}", replica, step);
   if (kind == evaluation && event.loss)
     return fmt::format("step {}: validation loss {:.4f}", step, *event.loss);
+  if (event.topic == job::Topic::host_faulty) return "";
   if (kind == warning && event.step)
     return fmt::format("teson: no checkpoint of step {}: {}", step, cause);
   if (kind == warning) return fmt::format("teson: {}", cause);

@@ -88,10 +88,6 @@ void RunJournal::write(job::EventRecord event, std::optional<Instant> at) {
   if (monitor_ != nullptr) monitor_->alerts().add(event);
 }
 
-void RunJournal::alert(Alert alert) {
-  if (monitor_ != nullptr) monitor_->alerts().add(std::move(alert));
-}
-
 void RunJournal::started(const std::string& how, const std::string& successor) {
   job::EventRecord event{.kind = EventKind::started, .host = successor, .cause = how};
   // A session that was killed could not record how far it had come.
@@ -173,16 +169,18 @@ void RunJournal::lost(int replica, Instant at) {
     unannounced_[replica] = now() + cause_wait;
 }
 
-void RunJournal::died(int replica, const std::string& cause, Instant at) {
+void RunJournal::died(int replica, const std::string& cause, Instant at,
+                      std::optional<job::FailureKind> kind, std::optional<int> rank) {
   if (count_failure(replica, cause, at)) {
     unannounced_[replica] = at;
   } else if (unannounced_.contains(replica)) {
     failures_.cause_known(replica, cause);
   }
-  announce(replica);
+  announce(replica, kind, rank);
 }
 
-void RunJournal::announce(int replica) {
+void RunJournal::announce(int replica, std::optional<job::FailureKind> kind,
+                          std::optional<int> rank) {
   if (unannounced_.erase(replica) == 0) return;
   const auto& rows = failures_.rows();
   const auto row = std::find_if(rows.rbegin(), rows.rend(),
@@ -193,7 +191,9 @@ void RunJournal::announce(int replica) {
          .cause = row->cause,
          .detect_ms = row->detect_ms,
          .stall_ms = summary_.stall_ms(row->detected),
-         .newest_step = std::min(row->step, summary_.figures().steps)},
+         .newest_step = std::min(row->step, summary_.figures().steps),
+         .failure_kind = kind.value_or(job::failure_kind_of(row->cause)),
+         .rank = rank},
         row->detected);
 }
 
@@ -280,7 +280,8 @@ void RunJournal::checkpoint(const job::CheckpointReport& report) {
          .step = report.step,
          .cause = report.text,
          .stall_ms = 1000 * report.stall_seconds,
-         .is_snapshot = report.is_snapshot});
+         .is_snapshot = report.is_snapshot,
+         .topic = report.written ? std::nullopt : std::optional(job::Topic::checkpoint_failed)});
   // Told once, not with each checkpoint.
   if (report.trouble != checkpoint_trouble_ && !report.trouble.empty()) warning(report.trouble);
   checkpoint_trouble_ = report.trouble;
@@ -379,6 +380,10 @@ void RunJournal::vacated(int replica) {
 
 void RunJournal::warning(std::string_view text) {
   write({.kind = EventKind::warning, .cause = std::string(text)});
+}
+
+void RunJournal::warning(job::Topic topic, const std::string& text, const std::string& host) {
+  write({.kind = EventKind::warning, .host = host, .cause = text, .topic = topic});
 }
 
 void RunJournal::show(std::string_view lines) {

@@ -17,6 +17,7 @@
 #include "teson/cluster/telemetry/run_records.h"
 #include "teson/cluster/telemetry/run_summary.h"
 #include "teson/job/config.h"
+#include "teson/job/event_fields.h"
 #include "teson/job/failure_ledger.h"
 #include "teson/job/inject.h"
 #include "teson/job/records.h"
@@ -40,8 +41,6 @@ class RunJournal {
 
   /// It hears of all records from now on, and outlives the journal.
   void attach(RunMonitor& monitor) { monitor_ = &monitor; }
-  /// For what the monitor cannot tell from the records.
-  void alert(Alert alert);
   /// The thread that writes the records. The controller's other files go through it too.
   StorageThread& storage() const { return records_.storage(); }
 
@@ -68,7 +67,9 @@ class RunJournal {
   void spawned(int replica, Instant at);
   /// A fault was put into a replica on purpose. Planned ones are found by themselves.
   void injected(int replica, const std::string& what, Instant at);
-  void died(int replica, const std::string& cause, Instant at);
+  /// `kind` is needed if `cause` does not begin with how the process has ended.
+  void died(int replica, const std::string& cause, Instant at,
+            std::optional<job::FailureKind> kind = {}, std::optional<int> rank = {});
   /// The lighthouse has lost its connection: most often the first sign of a death, whose cause is
   /// about to be known. It counts from now on; people are told when `died` follows, or soon.
   void lost(int replica, Instant at);
@@ -116,6 +117,7 @@ class RunJournal {
   /// Output of a script's own ranks, which may end within a line.
   void pass_on(std::string_view text, int fd) { console_.pass_on(text, fd); }
   void warning(std::string_view text);
+  void warning(job::Topic topic, const std::string& text, const std::string& host = "");
   template <typename... Args>
     requires(sizeof...(Args) > 0)
   void warning(fmt::format_string<Args...> format, Args&&... args) {
@@ -145,7 +147,8 @@ class RunJournal {
   /// Of planned faults up to this step.
   void note_injections(std::int64_t step_max = std::numeric_limits<std::int64_t>::max());
   bool count_failure(int replica, const std::string& cause, Instant at);
-  void announce(int replica);
+  void announce(int replica, std::optional<job::FailureKind> kind = {},
+                std::optional<int> rank = {});
   job::StepRecord with_derived_metrics(const job::StepReport& report) const;
   void draw_progress();
 

@@ -526,7 +526,9 @@ std::string GroupSupervisor::blame() {
   if (first.cause == hang_of_all) cause = hang_of_all;
   if (culprit) cause = fmt::format("faulty host '{}': {}", host, first.cause);
   if (job_.said.insert(first.traceback).second) run_.journal.show(first.traceback);
-  run_.journal.died(replica_, cause, now());
+  const bool has_rank = !is_launcher && !culprit && first.cause != hang_of_all;
+  run_.journal.died(replica_, cause, now(), job::failure_kind_of(first.cause),
+                    has_rank ? std::optional(first.rank) : std::nullopt);
   return cause;
 }
 

@@ -258,7 +258,8 @@ void Progress::compare(const Fingerprint& again) {
     return repeated_.pop_front();
   for (const auto& [subject, text] : history_.compare(repeated_.front(), again)) {
     if (differences_.insert(subject).second)
-      run_.journal.warning(fmt::format("the resume differs: step {} has {}", again.step, text));
+      run_.journal.warning(job::Topic::resume_differs,
+                           fmt::format("the resume differs: step {} has {}", again.step, text));
   }
   repeated_.pop_front();
   if (!repeated_.empty()) return;

@@ -61,6 +61,8 @@ extern "C" int teson_defer_sigterm(const char* address, int obeys_parent) {
   const std::size_t length = std::strlen(address);
   if (::sigaction(SIGTERM, nullptr, &present) != 0 || length >= sizeof(sockaddr_un::sun_path))
     return -1;
+  // A rank keeps the script's own handler. A loader's worker has torch's, which ours calls.
+  if (obeys_parent == 0 && present.sa_handler != SIG_DFL) return 0;
   if (present.sa_sigaction != on_sigterm) deferral.previous = present;
   deferral.owner = ::getpid();
   deferral.obeys_parent = obeys_parent != 0;

@@ -55,13 +55,20 @@ def test_a_sigterm_outside_a_preemption_ends_the_rank(case, habit):
 
 
 @pytest.mark.cold
-def test_a_preemption_saves_although_the_loader_has_workers(case):
+@pytest.mark.parametrize("whom", ["all", "by_name"])
+def test_a_preemption_saves_although_the_loader_has_workers(case, whom):
     import torch
 
+    psutil = pytest.importorskip("psutil")
     run = run_with(case, "has_workers")
     run.wait_step(15, 300)
     done = run.step()
-    run.signal_all(signal.SIGTERM)
+    processes = psutil.Process(run.process.pid).children(recursive=True)
+    assert sum("has_workers" in each.cmdline() for each in processes) >= 2 + 2 * 2
+    if whom == "by_name":  # as `pkill -f` does, which misses the node's own process
+        processes = [each for each in processes if "has_workers" in each.cmdline()]
+    for process in (run.process, *processes):
+        process.send_signal(signal.SIGTERM)
     expect(run, 1, "stopped")
     assert torch.load(case.folder / "out/last.pt")[0] >= done
     assert "cannot be asked" not in run.text() and not run.summary()["failures"]

@@ -46,7 +46,9 @@ def choose(link: Link, candidates: list[str]) -> str | None:
 def offer_saves(link: Link, by_script: bool = False) -> None:
     """Tells the controller that this rank can save on request, also at a preemption."""
     link.guarded(link.join, Claim.TRAINS)
-    link.guarded(defer_sigterm, link)
+    # A script that restores the default after a handler of its own removes our handler too.
+    link.on_boundary = functools.partial(link.guarded, defer_sigterm, link)
+    link.on_boundary()
     link.offer = messages.CanSave(by_script)
     link.send(link.offer)
 

@@ -53,6 +53,7 @@ class Link:
     def __init__(self, node: str) -> None:
         self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
         self.awaits_data: Callable[[], bool] = lambda: False
+        self.on_boundary: Callable[[], object] = lambda: None
         self.gpu_queue = collectives.GpuQueue(self.warn)
         self._node = node
         self._failed_hooks: set[str] = set()
@@ -159,6 +160,7 @@ class Link:
         then names a step boundary that no rank has passed, so all ranks save the same step.
         Each call is the next boundary, unless `step` numbers it. A script may skip a call.
         """
+        self.on_boundary()
         with self._agreement:
             self._agreement.wait_for(lambda: not self._is_held)
             self._boundaries = self._boundaries + 1 if step is None else max(self._boundaries, step)

@@ -444,11 +444,14 @@ class Signal(Order):
     signal: int
 
 
+class Stopping(Order):
+    """The job has been told to stop. The ranks may still save before they are ended."""
+
+
 @dataclass
 class Terminate(Order):
     signal: int
     tests_follow: bool = False  # The controller expects to test the hosts after the ranks' end.
-    is_stop: bool = False  # The job is stopping, so a handler of the script may be about to save.
 
 
 @dataclass

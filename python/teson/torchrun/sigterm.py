@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import signal
 
 from teson.common.dependency import Original
 from teson.program import LIBRARY
@@ -30,8 +29,7 @@ def _install_handler(link: Link, obeys_parent: bool) -> None:
 
 def defer_sigterm(link: Link) -> None:
     """Defers SIGTERM in this rank, unless the script handles or ignores the signal."""
-    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        _install_handler(link, obeys_parent=False)
+    _install_handler(link, obeys_parent=False)
 
 
 def defer_sigterm_of_loaders(link: Link) -> None:

@@ -25,8 +25,7 @@ bool is_victim(const RankFailure& failure) {
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier) {
   const std::string& cause = failure.cause;
   // An inner launcher exits with the same status, whatever has happened.
-  const bool repeats =
-      cause == earlier && (!failure.traceback.empty() || failure.is_scripts_status);
+  const bool repeats = cause == earlier && !failure.traceback.empty();
   return !is_of_machine(cause) && !is_victim(failure) && !repeats;
 }
 
@@ -35,7 +34,8 @@ bool is_own_exception(const RankFailure& failure) {
 }
 
 bool is_own_failure(const RankFailure& failure) {
-  return is_own_exception(failure) || failure.is_scripts_status;
+  return is_own_exception(failure) || failure.is_scripts_status ||
+         failure.cause.starts_with("OutOfMemory");
 }
 
 bool is_disk_full(const RankFailure& failure) {

@@ -127,6 +127,7 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
   if (kind == RankReport::stage_began || kind == RankReport::stage_ended)
     attempt_.is_in_stage = kind == RankReport::stage_began;
   if (kind == RankReport::stage_ended) attempt_.was_signalled = false;
+  attempt_.has_ended_stage |= kind == RankReport::stage_ended;
   if (kind == RankReport::joined) attempt_.has_own_timeout |= message.flag("has_own_timeout");
   if (kind == RankReport::stage_began || (kind == RankReport::joined && !message.flag("trains")))
     job_.progress.restart_timer(replica_).on_started_up(now());
@@ -333,6 +334,7 @@ void GroupSupervisor::hasten_teardown() {
 
 void GroupSupervisor::leave_if_asked() {
   const bool stops = parts_.stops.is_stopping();
+  if (stops && !std::exchange(attempt_.has_stop_notice, true)) nodes_.tell_all(Order::stopping, {});
   // Under torchrun, the launcher of an evicted node passes SIGTERM on, and a handler may save.
   if (run_.hosts.has_local_agent && !stops && !saves_->can_save() &&
       !attempt_.has_eviction_notice) {
@@ -453,9 +455,7 @@ void GroupSupervisor::end_with(Sequel sequel) {
 void GroupSupervisor::terminate(int signal) {
   progress().end();
   if (attempt_.life.advance(signal == SIGKILL ? Event::kill : Event::terminate))
-    nodes_.tell_all(Order::terminate, {{"signal", signal},
-                                       {"tests_follow", needs_host_tests()},
-                                       {"is_stop", parts_.stops.is_stopping()}});
+    nodes_.tell_all(Order::terminate, {{"signal", signal}, {"tests_follow", needs_host_tests()}});
 }
 
 // A host gets no record, since it is fit again once the process has gone.
@@ -489,7 +489,10 @@ void GroupSupervisor::decide() {
   if (progress().can_judge() &&
       (has_finished || has_trained || progress().landing().kind <= Landing::Kind::unchecked))
     check_resume();
-  if (has_finished && progress().count() == 0) end_with(resumption_.on_end_without_steps());
+  const Outcome success = has_finished ? conclude({}) : Outcome();
+  const bool is_unfinished = success.kind == Outcome::Kind::failed;
+  if (has_finished && progress().count() == 0)
+    end_with(resumption_.on_end_without_steps(is_unfinished));
   if (attempt_.teardown.has_clean_exits())
     progress().on_clean_exit(has_finished ? OpenSaves::Exit::at_end : OpenSaves::Exit::at_signal);
   advance_check();
@@ -499,12 +502,14 @@ void GroupSupervisor::decide() {
   if (!attempt_.sequel.is_set() && !parts_.stops.is_stopping()) {
     if (attempt_.teardown.has_failed()) {
       on_failure();
+    } else if (is_unfinished) {
+      refuse(success.reason);
     } else if (check_.is_pending()) {
       refuse(
           "not checked: --check needs a checkpoint with three optimizer steps after it, but the "
           "script has ended");
     } else {
-      on_success();
+      resumption_.on_success(/*has_work_left=*/attempt_.is_in_stage || attempt_.was_signalled);
     }
   }
   if (attempt_.sequel.run_end) fallback_.give_up(*attempt_.sequel.run_end);
@@ -520,7 +525,9 @@ std::string GroupSupervisor::blame() {
   first.node = culprit.value_or(first.node.value_or(attempt_.node_of[first.rank]));
   const std::string host = nodes_.host(*first.node);
   const bool is_launcher = std::ssize(attempt_.node_of) > attempt_.processes && !has_suspects;
-  first.is_scripts_status &= std::ssize(attempt_.node_of) == attempt_.processes;
+  // Whoever gives --max-restarts may have a script that exits in order to be restarted.
+  first.is_scripts_status &=
+      std::ssize(attempt_.node_of) == attempt_.processes && !settings_.has_own_restarts_max;
   const std::string who = is_launcher ? "the launcher" : fmt::format("rank {}", first.rank);
   std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
   if (first.cause == hang_of_all) cause = hang_of_all;
@@ -538,22 +545,22 @@ Outcome GroupSupervisor::conclude(EndedAttempt attempt) {
   attempt.last_step = progress().step();
   attempt.furthest_step = furthest_step_;
   attempt.saved_step = history_.highest_saved_step();
+  const auto first_save = job_.progress.saved.upper_bound(attempt.first_step);
+  attempt.has_passed_save =
+      first_save != job_.progress.saved.end() && *first_save < attempt.last_step;
+  attempt.is_past_stage = attempt_.has_ended_stage && !attempt_.is_in_stage;
   // A group of torchft is healed past its own steps and saves, so they say nothing about its work.
   if (settings_.uses_torchft) attempt.first_step = attempt.last_step;
   ended_.push_back(std::move(attempt));
   return decide_outcome(ended_, settings_.restarts_max);
 }
 
-void GroupSupervisor::on_success() {
-  const Outcome outcome = conclude({});
-  if (outcome.kind == Outcome::Kind::failed) return refuse(outcome.reason);
-  resumption_.on_success(/*has_work_left=*/attempt_.is_in_stage || attempt_.was_signalled);
-}
-
 // After its second failure, the script is still the likelier cause. So a spare is preferred, but
 // the host gets no record.
-void GroupSupervisor::suspect(const std::string& host) {
-  parts_.suspects.add(host);
+void GroupSupervisor::suspect(int node) {
+  const std::string host = nodes_.host(node);
+  // A deep check must not run beside a rank that has survived SIGKILL.
+  if (!attempt_.teardown.nodes_with_survivors().contains(node)) parts_.suspects.add(host);
   failed_hosts_.insert(host);
   if (failed_hosts_.count(host) > 1) parts_.cordon.add(host, Cordon::Reason::suspect);
 }
@@ -588,7 +595,7 @@ void GroupSupervisor::on_failure() {
                 .has_only_final_export =
                     !attempt_.is_in_stage && history_.has_only_export_of(progress().step())});
   if (outcome.kind == Outcome::Kind::restarts) {
-    if (points_to_host) suspect(nodes_.host(*first.node));
+    if (points_to_host) suspect(*first.node);
     return;
   }
   // OpenCLIP, for one, refuses its existing folder unless it is told to resume.

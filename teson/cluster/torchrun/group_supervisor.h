@@ -60,8 +60,10 @@ class GroupSupervisor {
     std::map<int, int> node_of{};  ///< the node of each rank that has joined
     bool has_hooks = false;        ///< a Python process has loaded Tesón's hooks
     bool is_in_stage = false;      ///< in a framework's training loop that Tesón resumes
+    bool has_ended_stage = false;
     bool has_own_timeout = false;  ///< the script has set a timeout for its collectives
     std::deque<std::pair<Instant, Write>> waiting_writes{};
+    bool has_stop_notice = false;
     bool has_eviction_notice = false;
     bool was_signalled = false;  ///< a handler of the script has got a forwarded signal
     Stalls stalls{};
@@ -116,8 +118,7 @@ class GroupSupervisor {
   bool has_restarts_left() const { return count_failures(ended_) < settings_.restarts_max; }
   /// Adds the steps to `attempt`, which is the current one, and decides what follows it.
   Outcome conclude(EndedAttempt attempt);
-  void on_success();
-  void suspect(const std::string& host);
+  void suspect(int node);
   void on_failure();
   void on_attempt_end();
 

@@ -167,10 +167,14 @@ const Save* History::newest_complete_save(Save::Content least) const {
   return found == saves.rend() ? nullptr : &*found;
 }
 
+// A script whose files are never seen, as in a bucket, may save whenever it takes its state.
 std::int64_t History::highest_saved_step() const {
-  std::int64_t step = samples.empty() ? 0 : samples.rbegin()->first;
-  for (const Save& save : saves)
-    step = std::max(step, save.step);
+  if (saves.empty() && !samples.empty()) return samples.rbegin()->first;
+  std::int64_t step = notes.snapshot.step;
+  for (const Save& save : saves) {
+    if (save.is_complete || save.is_written || save.is_in_background)
+      step = std::max(step, save.step);
+  }
   return step;
 }
 

@@ -110,7 +110,7 @@ struct History {
   const Save* newest_complete_save(Save::Content least = Save::Content::weights) const;
   /// Whether the script has written a checkpoint, or has at least taken its state after a step.
   bool may_have_saved() const { return !saves.empty() || samples.size() > 1; }
-  /// The highest such step, or 0.
+  /// The highest step whose checkpoint or snapshot may be whole, or 0.
   std::int64_t highest_saved_step() const;
   /// Whether the weights were written after this step, and no save has an optimizer state.
   bool has_only_export_of(std::int64_t step) const;

@@ -71,6 +71,7 @@ enum class Order : std::uint8_t {
   survey,       ///< to the first node: look for checkpoints, and for inputs that have changed
   start,        ///< launch the ranks
   signal,       ///< for the processes that handle the signal
+  stopping,     ///< the job has been told to stop, so a SIGTERM may have reached the ranks too
   terminate,    ///< a signal for all processes, and SIGKILL after --shutdown-timeout
   dump_stacks,  ///< report where each rank is
   begin_tests,  ///< start the checker, and test this node alone

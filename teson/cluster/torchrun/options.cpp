@@ -109,17 +109,19 @@ std::string option(const job::Config& config, std::string_view name) {
 
 Settings Settings::of(const job::Config& config) {
   const std::string snapshots = option(config, "snapshots");
-  Settings settings{.uses_torchft = torchrun::uses_torchft(config),
-                    .audits_groups = option(config, "audit-groups") != "off",
-                    .restarts_max = parse_number<int>(option(config, "max-restarts")).value_or(0),
-                    .resume = option(config, "resume"),
-                    .resume_check = enum_value<ResumeCheckMode>(option(config, "resume-check"))
-                                        .value_or(ResumeCheckMode::stop),
-                    .checks_restart = option(config, "check") == "1",
-                    .is_same_run = option(config, "same-run") == "1",
-                    .has_own_shutdown_timeout =
-                        option(config, "shutdown-timeout") != option({}, "shutdown-timeout"),
-                    .snapshot_seconds = parse_number<double>(snapshots)};
+  Settings settings{
+      .uses_torchft = torchrun::uses_torchft(config),
+      .audits_groups = option(config, "audit-groups") != "off",
+      .restarts_max = parse_number<int>(option(config, "max-restarts")).value_or(0),
+      .has_own_restarts_max = option(config, "max-restarts") != option({}, "max-restarts"),
+      .resume = option(config, "resume"),
+      .resume_check = enum_value<ResumeCheckMode>(option(config, "resume-check"))
+                          .value_or(ResumeCheckMode::stop),
+      .checks_restart = option(config, "check") == "1",
+      .is_same_run = option(config, "same-run") == "1",
+      .has_own_shutdown_timeout =
+          option(config, "shutdown-timeout") != option({}, "shutdown-timeout"),
+      .snapshot_seconds = parse_number<double>(snapshots)};
   if (snapshots == "off") settings.snapshot_seconds = std::numeric_limits<double>::infinity();
   // A group of torchft waits for the others within its step, so it has no automatic limit.
   const auto hang_seconds = parse_number<int>(option(config, "hang-timeout"));

@@ -39,6 +39,7 @@ struct Settings {
   bool uses_torchft = false;
   bool audits_groups = true;
   int restarts_max = 0;
+  bool has_own_restarts_max = false;
   std::string resume;  ///< the arguments of --resume; empty if there are none
   ResumeCheckMode resume_check = ResumeCheckMode::stop;
   bool checks_restart = false;  ///< --check

@@ -41,11 +41,12 @@ Outcome after_success(Attempts attempts) {
   if (trained == newest_first.begin() || trained == newest_first.end())
     return {Outcome::Kind::completed};
   const std::string ending = "the restart has ended without a step, but an earlier attempt ";
-  if (trained->failure && is_own_failure(*trained->failure)) {
+  const bool was_run_again = trained->is_past_stage && attempts.back().is_past_stage;
+  if (trained->failure && is_own_failure(*trained->failure) && !was_run_again) {
     return {Outcome::Kind::failed,
-            fmt::format(
-                "{}failed after step {} with {}. What failed was not run again, so fix that error",
-                ending, trained->last_step, trained->failure->cause)};
+            fmt::format("{}failed after step {} with {}. The restart may have skipped what failed, "
+                        "so fix that error",
+                        ending, trained->last_step, trained->failure->cause)};
   }
   if (trained->last_step > attempts.back().saved_step) {
     return {Outcome::Kind::failed,
@@ -56,21 +57,28 @@ Outcome after_success(Attempts attempts) {
   return {Outcome::Kind::completed};
 }
 
-// Whether the last attempt has failed behind a save, at the same place as the script's previous
-// failure of its own, which a restart then skipped.
-bool repeats_skipped_failure(Attempts attempts) {
+// Unlike is_own_failure, it includes CUDA's errors: at one place each time, they are the script's.
+bool has_place(const EndedAttempt& attempt) {
+  if (!attempt.failure || is_victim(*attempt.failure)) return false;
+  return !attempt.failure->traceback.empty() || attempt.failure->is_scripts_status;
+}
+
+// How many times in a row the script has failed behind a save at the last attempt's place, so that
+// the restart has skipped the code that failed.
+int count_skipped_failures(Attempts attempts) {
   const EndedAttempt& last = attempts.back();
-  if (!is_own_failure(*last.failure) || !has_made_steps(last) || last.last_step > last.saved_step)
-    return false;
-  std::int64_t resumed_at = last.first_step;
-  for (const EndedAttempt& earlier : std::views::reverse(attempts.first(attempts.size() - 1))) {
-    if (!has_made_steps(earlier)) continue;
-    if (earlier.failure && is_own_failure(*earlier.failure))
-      return resumed_at >= earlier.last_step &&
-             place_of(*earlier.failure) == place_of(*last.failure);
-    resumed_at = earlier.first_step;
+  if (!has_place(last) || !has_made_steps(last)) return 0;
+  int count = 0;
+  std::int64_t resumed_at = last.saved_step;
+  for (const EndedAttempt& each : std::views::reverse(attempts)) {
+    if (!has_made_steps(each)) continue;
+    if (has_place(each)) {
+      if (resumed_at < each.last_step || place_of(*each.failure) != place_of(*last.failure)) break;
+      ++count;
+    }
+    resumed_at = each.first_step;
   }
-  return false;
+  return count;
 }
 
 // Returns the number of failures since the last new step, if another attempt would fail too.
@@ -106,9 +114,10 @@ Outcome decide_outcome(Attempts attempts, int restarts_max) {
   if (last.has_only_final_export && is_own_exception(*last.failure))
     return {Outcome::Kind::failed,
             "the script had exported its weights, and a restart would train from step 0 again"};
-  if (repeats_skipped_failure(attempts))
+  // If the code has worked after another save, two failures may be chance.
+  if (count_skipped_failures(attempts) >= (last.has_passed_save ? tries_alike_max : 2))
     return {Outcome::Kind::failed,
-            "the script has failed here after its previous save too, and each restart skips the "
+            "the script has failed here after an earlier save too, and each restart skips the "
             "code that fails, so the run ends"};
   if (const auto failures = hopeless_streak(attempts))
     return {Outcome::Kind::failed,

@@ -11,6 +11,7 @@ namespace {
 
 const RankFailure in_validation{0, "KeyError: 'accuracy'", "  File \"train.py\", line 9\nKeyError"};
 const RankFailure in_upload{0, "KeyError: 'token'", "  File \"train.py\", line 30\nKeyError"};
+const RankFailure short_of_memory{0, "OutOfMemoryError: CUDA out of memory", "Traceback"};
 const RankFailure by_exit{.cause = "exit code 1", .is_scripts_status = true};
 const RankFailure of_launcher{.cause = "exit code 1"};
 const RankFailure as_victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
@@ -22,7 +23,8 @@ EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFail
           .first_step = first,
           .last_step = last,
           .furthest_step = last,
-          .saved_step = last / 10 * 10};
+          .saved_step = last / 10 * 10,
+          .has_passed_save = first / 10 < (last - 1) / 10};
 }
 
 struct OutcomeRow {
@@ -55,6 +57,11 @@ TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not
       {{steps(0, 14, by_kill), steps(10, 10)}, Kind::failed, "up to step 14 without saving"},
       {{steps(0, 4, by_kill), steps(0, 0)}, Kind::failed, "up to step 4 without saving"},
   });
+  std::vector after_the_loop{steps(0, 30, in_upload), steps(30, 30)};
+  after_the_loop[0].is_past_stage = true;
+  EXPECT_EQ(decide_outcome(after_the_loop, 1).kind, Kind::failed);
+  after_the_loop[1].is_past_stage = true;
+  EXPECT_EQ(decide_outcome(after_the_loop, 1).kind, Kind::completed);
   const std::vector after_a_lost_host{steps(0, 14), steps(10, 10)};
   EXPECT_EQ(decide_outcome(after_a_lost_host, 0).kind, Kind::failed);
 }
@@ -72,8 +79,13 @@ TEST(Outcome, a_failure_that_restarts_skip_ends_the_run_when_it_repeats) {
       {{steps(0, 10, in_validation), steps(10, 20, in_upload)}, Kind::restarts},
       {{steps(0, 10, by_kill), steps(10, 20, by_kill)}, Kind::restarts},
       {{steps(0, 14, in_validation), steps(10, 24, in_validation)}, Kind::restarts},
+      {{steps(0, 10, in_upload), steps(10, 900, in_upload)}, Kind::restarts},
+      {{steps(0, 50, in_upload), steps(50, 100, in_upload), steps(100, 150, in_upload)},
+       Kind::failed,
+       skips},
+      {{steps(0, 10, short_of_memory), steps(10, 20, short_of_memory)}, Kind::failed, skips},
       // The first save was torn, so the restart has repeated what failed.
-      {{steps(0, 20, in_upload), steps(10, 30, in_upload)}, Kind::restarts},
+      {{steps(0, 20, in_upload), steps(10, 20, in_upload)}, Kind::restarts},
   });
 }
 

@@ -112,7 +112,7 @@ void Resumption::accept(const Landing& landing) {
         (run_.paths.dir / "kept" / label_).string()));
 }
 
-Sequel Resumption::on_end_without_steps() {
+Sequel Resumption::on_end_without_steps(bool has_failed) {
   if (job_.repetition && job_.repetition->is_outdated() && !choice_.words.empty()) {
     begin_new_run(job_.repetition->describe_changes());
     return {.restart = "the new run starts without --resume"};
@@ -122,6 +122,7 @@ Sequel Resumption::on_end_without_steps() {
       !history_.steps.empty() && !history_.may_have_saved() && history_.notes.is_completed != true;
   if (was_only_a_try && !choice_.words.empty() && fallback_.on_wrong_state(choice_))
     return {.restart = "it has found no work left"};
+  if (has_failed) return {};
   fallback_.on_accepted(/*keeps_files=*/false);
   if (history_.steps.empty()) return {};
   if (job_.repetition) announce_same_run("");

@@ -40,8 +40,8 @@ class Resumption {
   /// Gives the verdict on the resume. `save`: what a rank is about to write, or null.
   /// `is_strict`: any doubt ends the run, as for --check.
   Sequel check(const Save* save, bool is_strict);
-  /// All ranks have succeeded before any step was checked.
-  Sequel on_end_without_steps();
+  /// All ranks have succeeded before any step was checked. `has_failed`: work is left all the same.
+  Sequel on_end_without_steps(bool has_failed);
   /// All ranks have succeeded. `has_work_left`: they have exited early, as at a time limit.
   void on_success(bool has_work_left);
   /// What a failed attempt is put down to, if its start from a saved state has failed. The next

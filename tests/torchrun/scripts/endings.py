@@ -25,6 +25,8 @@ def is_first_time(name):
 
 
 def save(step):
+    if habit == "has_workers":
+        time.sleep(3)  # The node would have sent a deferred signal back by now.
     if dist.get_rank() == 0:
         torch.save([step, net.state_dict(), optimizer.state_dict()], CHECKPOINT)
     dist.barrier()

@@ -58,7 +58,7 @@ class Node:
         self._sigterms = DeferredSigterms()
         self._readers[self._sigterms.socket.fileno()] = self._sigterms.read
         self._is_terminating = False
-        self._is_stop = False  # The ranks are ended for a stop, and not after a failure.
+        self._is_stop = False
         self._may_have_exits = False  # While False, the loop need not look at each process.
         # Stacks are collected on a thread, since all ranks would seem hung if polls had to wait.
         self._surveys = ThreadPoolExecutor(1)
@@ -98,7 +98,7 @@ class Node:
 
     def _settle_sigterms(self) -> None:
         if not self._is_terminating:
-            return self._sigterms.settle()
+            return self._sigterms.settle(self._is_stop)
         # At a stop, a handler of the script's own may still need a batch before it saves.
         ranks = {each.pid for each in self._ranks.values()}
         self._sigterms.settle_at_end(only=ranks if self._is_stop else None)
@@ -140,8 +140,9 @@ class Node:
     def _obey(self, order: messages.Message) -> None:
         if isinstance(order, messages.Signal):
             self._pass_on(order.signal)
+        elif isinstance(order, messages.Stopping):
+            self._is_stop = True
         elif isinstance(order, messages.Terminate):
-            self._is_stop = order.is_stop
             self._terminate(order.signal)
             if order.tests_follow:
                 self._checker.start_early()

@@ -177,6 +177,7 @@ class Launched:
         self.has_ended = False
         self._controller = controller
         self._kill_at = math.inf
+        self._is_script = job.options["no-python"] != "1"  # and not a shell or another program
         self._is_killed = False
         self._has_raised = False
         self._signal: int | None = None  # the signal with which we are ending the process
@@ -276,7 +277,9 @@ class Launched:
             if is_oom:
                 cause += ": probably an OOM kill; the job needs more host memory than it may have"
             # A shell reports its child's signal as a code above 128.
-            self._report_failure(cause, is_scripts_status=0 < code < 128 and not is_oom)
+            self._report_failure(
+                cause, is_scripts_status=0 < code < 128 and self._is_script and not is_oom
+            )
         # A handler of the signal may have saved, and then exited with any status.
         is_orderly = is_obedient and not self._is_killed and not self._has_raised
         is_clean = code == 0 or (is_orderly and (code > 0 or not self.has_written))

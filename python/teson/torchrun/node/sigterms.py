@@ -17,7 +17,7 @@ _CREDENTIALS = struct.Struct("3i")  # the process, user and group
 
 
 class DeferredSigterms:
-    """Sends each deferred SIGTERM back, unless this node has got one at about the same time."""
+    """Sends each deferred SIGTERM back, unless the job stops or this node has got one too."""
 
     def __init__(self) -> None:
         self.address = f"teson-sigterm-{os.urandom(8).hex()}"
@@ -36,10 +36,10 @@ class DeferredSigterms:
     def on_own_signal(self) -> None:
         self._own_signal_at = time.monotonic()
 
-    def settle(self) -> None:
+    def settle(self, is_stop: bool) -> None:
         """To be called often while the ranks run."""
         for pid, deferred_at in list(self.pending.items()):
-            if self._own_signal_at > deferred_at - _SPREAD_SECONDS:
+            if is_stop or self._own_signal_at > deferred_at - _SPREAD_SECONDS:
                 del self.pending[pid]
             elif time.monotonic() > deferred_at + _SPREAD_SECONDS:
                 self._send_back(pid)

@@ -270,3 +270,14 @@ def test_an_elastic_job_grows_and_shrinks(case):
     expect(third, 1)
     resumes = [event["step"] for event in events(run, "resumed")]
     assert len(resumes) == 4 and 0 < resumes[0] < resumes[1] < resumes[2] < resumes[3], run.text()
+
+
+@pytest.mark.usefixtures("torchft")
+@pytest.mark.forks("torch")
+def test_fragments_that_share_an_outer_optimizer_draw_no_false_alarm(case):
+    text = EXAMPLE.read_text().replace("fragments, adamw, outer,", "fragments, adamw, shared,")
+    shared = "shared = torch.optim.SGD(net.parameters(), 0.7)\n"
+    (case.folder / "shared.py").write_text(text.replace("\nouter = ", f"\n{shared}outer = "))
+    words = ["shared.py", "--commits=60", "--algorithm=diloco", "--fragments=2"]
+    run = expect(start(case, "--replicas=2", *words), 0, "compares the groups' weights")
+    assert "differ" not in run.text()

@@ -120,6 +120,7 @@ TORCHFT = Dependency(
         "_manager_state_dict= _apply_pending_state_dict=",
         "torchft.checkpointing.http_transport:HTTPTransport": "address=",
         "torchft.ddp:DistributedDataParallel": "_comm_hook=",
+        "torchft.local_sgd:_StreamingDiLoCoFragment": "perform_sync= self._model_fragment",
     },
     purpose="Hosts its store, has it publish the node's address, counts its commits, and keeps a "
     "group alive when another dies.",

@@ -131,14 +131,16 @@ def _state_of(optimizer: Optimizer, parameters: list[Tensor]) -> list[object]:
     return [value for each in parameters for value in optimizer.state.get(each, {}).values()]
 
 
-def _watched(optimizer: Optimizer) -> list[Tensor]:
+def _watched(optimizer: Optimizer, only: set[int] | None = None) -> list[Tensor]:
     every = [each for each in trained(parameters_of(optimizer)) if each.numel()]
+    if only is not None:
+        every = [each for each in every if id(each) in only]
     return every[:: len(every) // _SPOT_TENSORS | 1]
 
 
-def spot_weights(optimizer: Optimizer) -> list[Tensor]:
-    """Samples a few evenly spaced parameters."""
-    return sample(_watched(optimizer))
+def spot_weights(optimizer: Optimizer, only: set[int] | None = None) -> list[Tensor]:
+    """Samples a few evenly spaced parameters. `only` limits them to those with these `id`s."""
+    return sample(_watched(optimizer, only))
 
 
 def spot_sample(optimizer: Optimizer) -> Spot:

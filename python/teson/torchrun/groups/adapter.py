@@ -61,6 +61,23 @@ def _follow_commits(saves: Saves, steps: GroupSteps) -> None:
         return commits
 
 
+def _follow_fragments(saves: Saves, module: Any) -> None:
+    steps = saves.steps
+    if not isinstance(steps, GroupSteps):
+        return
+
+    def note_fragment(fragment: Any) -> None:
+        steps.fragment = set(map(id, fragment._model_fragment.parameters()))
+
+    @patches.TORCHFT.wrap("torchft.local_sgd:_StreamingDiLoCoFragment.perform_sync")
+    def perform_sync(plain_sync: Original, self: Any) -> Any:
+        saves.link.guarded(note_fragment, self)
+        try:
+            return plain_sync(self)
+        finally:
+            steps.fragment = None
+
+
 def _publish_address(address: str) -> None:
     """Has torchft publish the node's address, since other pods cannot resolve a pod's hostname.
 
@@ -128,5 +145,6 @@ def _let_groups_survive(saves: Saves, module: Any) -> None:
 
 ADAPTERS: dict[str, Callable[[Saves, Any], object]] = {
     "torchft.ddp": _let_groups_survive,
+    "torchft.local_sgd": _follow_fragments,
     "torchft.manager": _adapt_manager,
 }

@@ -1,6 +1,6 @@
 """Counts the steps of a rank of a torchft group, and samples the weights for the checks of groups.
 
-Two rules hold for DDP, HSDP, LocalSGD and DiLoCo alike, so nothing here knows the algorithm:
+Two rules hold for DDP, HSDP, LocalSGD and DiLoCo alike, so nothing here asks for the algorithm:
 
 - The first update after a commit begins with the same weights in all groups. That update is the
   committed step under DDP, the next local step under LocalSGD, and the outer step of the
@@ -38,6 +38,9 @@ class GroupSteps(Steps):
     def __init__(self, link: Link) -> None:
         super().__init__(link)
         self.has_manager = False  # torchtitan imports torchft even if it makes no Manager.
+        # The `id`s of the parameters that Streaming DiLoCo is synchronizing. Its outer optimizer
+        # may also hold other fragments, which differ between the groups.
+        self.fragment: set[int] | None = None
         self._aborts = 0  # the steps that torchft has aborted since its last commit
         self._unaudited: Commit | None = None  # the last commit, until an update follows it
         # The next two fields are used only until the first commit.
@@ -88,7 +91,7 @@ class GroupSteps(Steps):
             self._updated = None
         if commit := self._unaudited:
             self._unaudited = None
-            weights = sampling.digest(sampling.spot_weights(optimizer))
+            weights = sampling.digest(sampling.spot_weights(optimizer, self.fragment))
             self._link.send(messages.Committed(commit.quorum, commit.step, weights))
 
     def _after_update(self, optimizer: Optimizer) -> None:

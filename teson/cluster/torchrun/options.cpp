@@ -11,12 +11,16 @@
 #include "teson/base/parse_number.h"
 
 namespace teson::cluster::torchrun {
+namespace {
+
+constexpr auto which_streams = "0 to 3, or a list such as 0:1,1:3";
+
+}  // namespace
 
 std::span<const Option> options() {
   constexpr auto any = ".*";
   constexpr auto number = "[0-9]{1,9}";
   constexpr auto streams = "[0-3]|[0-9]+:[0-3](,[0-9]+:[0-3])*";
-  constexpr auto which = "0 to 3, or a list such as 0:1,1:3";
   // clang-format off
   static constexpr Option table[] = {
       {"nnodes", "", "[1-9][0-9]{0,3}(:[1-9][0-9]{0,3})?", "a number of nodes, or MIN:MAX",
@@ -55,10 +59,9 @@ std::span<const Option> options() {
        "variables"},
       {"role", "default", any, "", "ROLE_NAME, and the prefix of --tee"},
       {"log-dir", "", any, "", "Folder for --redirects and --tee; default: the run's logs/"},
-      {"redirects", "0", streams, which, "Send stdout (1), stderr (2) or both (3) to files"},
-      {"tee", "0", streams, which, "The same, and also to the console"},
-      {"log-line-prefix-template", "", any, "",
-       "The prefix of --tee, with ${role_name}, ${local_rank}, ${rank} and ${hostname}"},
+      {"redirects", "0", streams, which_streams, "Send stdout (1), stderr (2) or both (3) to files"},
+      {"tee", "0", streams, which_streams, "The same, and also to the console"},
+      {"log-line-prefix-template", "", any, "", "The prefix of --tee, as in torchrun"},
       {"local-ranks-filter", "", "[0-9]+(,[0-9]+)*", "a list such as 0,1",
        "Show only the output of these local ranks"},
       {"shutdown-timeout", "30", number, "seconds",

@@ -34,7 +34,7 @@ std::string in_quotes(std::string_view text) {
   return result + '"';
 }
 
-/// Every value has its series from the start, since `increase()` misses one that first appears at 1.
+/// All series exist from the start, since `increase()` misses one that first appears at 1.
 template <typename Enum>
 std::map<Enum, int> zero_counts() {
   std::map<Enum, int> counts;

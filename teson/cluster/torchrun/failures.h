@@ -28,7 +28,7 @@ bool is_victim(const RankFailure& failure);
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier);
 /// Whether the failure is an exception of the script, unrelated to a GPU or a collective.
 bool is_own_exception(const RankFailure& failure);
-/// Whether the failure is such an exception, a lack of GPU memory, or an exit code of the script's choice.
+/// Whether the failure is such an exception, a lack of GPU memory, or the script's own exit code.
 bool is_own_failure(const RankFailure& failure);
 bool is_disk_full(const RankFailure& failure);
 

@@ -15,10 +15,11 @@ from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
-from teson.torchrun import frameworks, hf_trainer, messages, patches, writers
+from teson.torchrun import frameworks, messages, patches, writers
 from teson.torchrun.channel import NODE_VARIABLE
 from teson.torchrun.groups import adapter as torchft_adapter
 from teson.torchrun.groups.steps import GroupSteps
+from teson.torchrun.hf import trainer as hf_trainer
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import FileAccesses
 from teson.torchrun.saves import Saves

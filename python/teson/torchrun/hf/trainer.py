@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from teson.common.dependency import Original
 from teson.torchrun import messages, patches
 from teson.torchrun.frameworks import begin_stage, offer_saves, withdraw_saves
-from teson.torchrun.hf_checkpoints import Choice, choose_checkpoint
+from teson.torchrun.hf.checkpoints import Choice, choose_checkpoint
 from teson.torchrun.saves import Saves
 from teson.torchrun.snapshots import trainer as trainer_snapshots
 

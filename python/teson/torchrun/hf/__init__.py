@@ -1,0 +1,1 @@
+"""The hooks for the Trainer of transformers."""

@@ -19,6 +19,8 @@
 #include "teson/cluster/programs.h"
 #include "teson/console/output.h"
 
+// Long arguments of kubectl are written as adjacent literals.
+// NOLINTBEGIN(bugprone-suspicious-missing-comma)
 namespace teson::cluster {
 namespace {
 
@@ -347,3 +349,4 @@ void LostPods::look(bool has_run) {
 }
 
 }  // namespace teson::cluster
+// NOLINTEND(bugprone-suspicious-missing-comma)

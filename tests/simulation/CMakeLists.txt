@@ -45,6 +45,8 @@ list(APPEND seeds 15020958013521)
 list(APPEND seeds 26122600008817)
 # Ctrl-C arrives as the last workers die, and the only replacement waits for a second one.
 list(APPEND seeds 1798702274)
+# A host of the only replica breaks while the only spare is drained.
+list(APPEND seeds 270104720392)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()

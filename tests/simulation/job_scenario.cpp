@@ -187,7 +187,8 @@ void JobScenario::run_controller() {
   if (end.kind == job::EndKind::completed) end_ = end;
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
-  if (end.kind == job::EndKind::failed && !may_fail_) fault("a session fails: " + end.reason);
+  if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_))
+    fault("a session fails: " + end.reason);
 }
 
 void JobScenario::run_worker() {

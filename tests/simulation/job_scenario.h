@@ -79,7 +79,7 @@ class JobScenario {
   void strike_host();
   /// From now on no worker can start or compute on a host, for as long as there are spares.
   void break_host(int host);
-  void count_healthy_hosts();
+  [[nodiscard]] bool lacks_replacement(const std::vector<std::string>& drained) const;
   void strike_disk();
   /// What a terminal or a scheduler says to the controller.
   void signal_run();

@@ -16,6 +16,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/sim/draw.h"
 #include "tests/simulation/job_scenario.h"
+#include "tests/simulation/unusable_hosts.h"
 
 namespace teson::simulation {
 namespace {
@@ -214,7 +215,7 @@ void JobScenario::strike_host() {
   if (random_.below(5) == 0) {
     tell(fmt::format("host {} is sick", std::max(host, other)));
     sick_hosts_.insert(std::max(host, other));
-    count_healthy_hosts();
+    may_fail_ |= lacks_replacement({});
     return;
   }
   sim::Network& network = cluster_->network();
@@ -242,15 +243,14 @@ void JobScenario::break_host(int host) {
   if (std::ssize(broken_hosts_) >= spares_ || miscomputing_) return;
   tell(fmt::format("host {} breaks for good", host));
   broken_hosts_.emplace(host, random_.below(2) == 0);
-  count_healthy_hosts();
+  may_fail_ |= lacks_replacement({});
 }
 
-// A replica that spans hosts cannot do without the broken one, and a sick spare is no replacement.
-void JobScenario::count_healthy_hosts() {
-  std::set<int> bad = sick_hosts_;
-  for (const auto& [host, how] : broken_hosts_)
-    bad.insert(host);
-  may_fail_ |= !broken_hosts_.empty() && config_.cluster.replicas == 1 && std::ssize(bad) > spares_;
+// A replica that spans hosts cannot do without the broken one, and needs a spare that is neither
+// sick nor drained.
+bool JobScenario::lacks_replacement(const std::vector<std::string>& drained) const {
+  return !broken_hosts_.empty() && config_.cluster.replicas == 1 &&
+         count_unusable(sick_hosts_, broken_hosts_, drained) > spares_;
 }
 
 void JobScenario::strike_disk() {

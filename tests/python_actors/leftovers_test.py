@@ -119,7 +119,7 @@ def test_only_a_failed_task_that_nobody_awaits_is_reported(case):
     run.process.send_signal(signal.SIGINT)
     text = finish(case, run, -signal.SIGINT)
     assert text.count("a background task of engine (rank 0) has failed") == 1, text
-    assert "in fail" in text and "awaited" not in text and "gathered" not in text, text
+    assert "in fail" in text and text.count("MemoryError: ") == 1, text
 
 
 def test_a_breakpoint_in_a_proc_is_explained(case):

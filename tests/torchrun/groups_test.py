@@ -165,6 +165,7 @@ def test_groups_that_train_apart_do_not_complete(case):
     first = "at step 2, the weights of groups 0 and 1 differ on rank 0. Training goes on"
     run = expect(start(case, *HABITS, "apart"), 1, first, "the groups have trained apart")
     assert run.summary()["status"] == "failed" and run.summary()["steps"] == 40
+    expect(start(case, *HABITS, "apart"), 1, "the groups have trained apart")
     (case.folder / "state.pt").unlink()
     meant = expect(start(case, "--audit-groups=off", *HABITS, "apart", name="meant"), 0)
     assert "differ" not in meant.text()

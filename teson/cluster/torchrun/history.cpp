@@ -112,7 +112,8 @@ nlohmann::ordered_json as_json(const Notes& notes) {
           {"completed_step", notes.first_completed_step},
           {"resumed", notes.has_resumed},
           {"hang_limit", notes.hang_limit_seconds},
-          {"earlier_run", notes.earlier_run}};
+          {"earlier_run", notes.earlier_run},
+          {"group_difference", notes.group_difference}};
 }
 
 void History::read(std::string_view line) {
@@ -140,6 +141,7 @@ void History::read(std::string_view line) {
       read.hang_limit_seconds = fields.whole<int>("hang_limit");
       read.earlier_run = fields.text("earlier_run");
     }
+    if (fields.is_set("group_difference")) read.group_difference = fields.text("group_difference");
     if (fields.check()) notes = std::move(read);
   } else if (fields.is_set("input")) {
     inputs[fields.text("input")] = fields.text("digest");

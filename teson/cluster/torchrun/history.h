@@ -84,6 +84,8 @@ struct Notes {
   bool has_resumed = false;    ///< some restart has resumed correctly
   int hang_limit_seconds = 0;  ///< the `step_limit` that HangLimit has learned
   std::string earlier_run{};   ///< the label of kept files of the run that this one has replaced
+  /// How the groups' weights differed when the script last ended. Empty if they were equal.
+  std::string group_difference{};
 };
 
 nlohmann::ordered_json as_json(const Fingerprint& print);

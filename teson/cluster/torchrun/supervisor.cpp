@@ -161,9 +161,15 @@ void JobSupervisor::end_if_complete() {
         "only {} of {} groups took part in the end; what only another one would write is missing",
         job_.completed.size(), groups_.size()));
   }
-  if (const auto difference = job_.audit.latest_difference())
+  // A repeated command that finds nothing left to train has the earlier session's result.
+  std::string& difference = job_.progress.history.notes.group_difference;
+  if (job_.audit.has_compared()) {
+    difference = job_.audit.latest_difference().value_or("");
+    job_.progress.record_notes(/*is_durable=*/true);
+  }
+  if (!difference.empty() && groups_.size() > 1 && job_.progress.settings.audits_groups)
     return parts_.stops.end({.reason = fmt::format("the groups have trained apart: {}. {}",
-                                                   *difference, GroupAudit::remedy),
+                                                   difference, GroupAudit::remedy),
                              .step = step});
   parts_.stops.end({.kind = job::EndKind::completed, .step = step});
 }

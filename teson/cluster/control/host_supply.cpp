@@ -18,6 +18,8 @@ std::string healthy_nodes_text(const NodeShortage& shortage, const HostCensus& c
 }  // namespace
 
 void HostSupply::on_rejected(const std::string& host, const std::string& reason) {
+  // A census may count the rejection before this event arrives, and acquit all hosts.
+  if (has_blamed_job_) return;
   const std::string text = "it failed the admission check: " + reason;
   cordon_.on_unhealthy(host, text);
   cordon_.remember(host, text);
@@ -204,8 +206,8 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
 }
 
 void HostSupply::give_up_for(const NodeShortage& shortage, const HostCensus& census) {
-  const bool blames_job = census.healthy == 0 || shortage.suspects >= suspects_max(shortage.nodes);
-  if (blames_job) (void)cordon_.remembered().acquit_suspects(run_.furthest_step());
+  has_blamed_job_ = census.healthy == 0 || shortage.suspects >= suspects_max(shortage.nodes);
+  if (has_blamed_job_) (void)cordon_.remembered().acquit_suspects(run_.furthest_step());
   const std::string state = healthy_nodes_text(shortage, census);
   if (!run_.workers.exist() && census.admitted + census.rejected == 0)
     return stops_.give_up(

@@ -48,6 +48,7 @@ class HostSupply {
   Instant next_census_{};
   Instant ask_scheduler_{};               ///< next
   std::optional<Instant> stalled_since_;  ///< see NodeShortage::stalled
+  bool has_blamed_job_ = false;
 };
 
 }  // namespace teson::cluster

@@ -38,6 +38,16 @@ TEST(HostSupplyTest, a_job_goes_on_with_the_replicas_that_fit_and_fails_if_none_
   }
 }
 
+TEST(HostSupplyTest, a_rejection_that_arrives_after_the_job_was_blamed_is_not_remembered) {
+  TestParts parts({.spares = 0});
+  strand(parts, 0);
+  strand(parts, 1);
+  parts.supply.tick();
+  ASSERT_TRUE(parts.stops.has_ended());
+  parts.supply.on_rejected("c", "expected 2 GPUs, found 1");
+  EXPECT_FALSE(BadHosts(parts.paths).names().contains("c"));
+}
+
 TEST(HostSupplyTest, a_host_that_an_earlier_session_remembered_is_tried_before_the_job_fails) {
   TestParts parts({.replicas = 1, .spares = 1});
   ASSERT_TRUE(parts.cordon.remembered().add("b", 0, "its workers ended"));

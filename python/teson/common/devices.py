@@ -27,8 +27,10 @@ def has_nondeterministic_attention() -> bool:
     """Whether attention without a mask may ignore torch's switch for deterministic algorithms.
 
     On an MI300 or MI350, AOTriton 0.11 may choose a backward kernel that adds atomically."""
+    if not torch.version.hip:
+        return False
     release = tuple(int(number) for number in torch.__version__.split(".")[:2])
-    if not torch.version.hip or not (2, 9) <= release < (2, 13) or not torch.cuda.is_available():
+    if not (2, 9) <= release < (2, 13) or not torch.cuda.is_available():
         return False
     architecture: str = torch.cuda.get_device_properties(0).gcnArchName
     return architecture.startswith(("gfx942", "gfx950"))

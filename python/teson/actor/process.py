@@ -6,7 +6,6 @@ import atexit
 import contextlib
 import faulthandler
 import itertools
-import json
 import os
 import pathlib
 import pickle
@@ -143,7 +142,7 @@ def _start() -> None:
             script.capture()
             services.program_id = secrets.randbits(63)
             path = script.main_path()
-            options = json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}"))
+            options = services.run_options()
             if options.get("container"):
                 startup.hide_installation()
             native.init(hosting.handle, hosting.destroy, _failed)

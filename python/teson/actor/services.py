@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
+import os
 import sys
+from typing import Any
 
 MAIN_PROC = 0
 # Actor numbers start at DynamicActors::first_actor. MAIN owns what the main program spawns.
@@ -57,6 +60,11 @@ def check_program(made_in: int, handle: object) -> None:
             f"{handle} belongs to another program, such as an earlier run or the parent of this "
             "process; create it again here, or use spawn_procs instead of multiprocessing"
         )
+
+
+def run_options() -> dict[str, Any]:
+    """Returns the options of `teson run`, or none under plain Python."""
+    return dict(json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}")))
 
 
 def fork_error() -> RuntimeError:

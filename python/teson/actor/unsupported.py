@@ -40,19 +40,22 @@ def explain(name: str, alternative: str) -> str:
     return f"Tesón does not provide Monarch's {name}: {alternative} (docs/guides/from_monarch.md)"
 
 
+def alternative_in(table: dict[str, str], name: str) -> str | None:
+    """Looks up a name in a table whose keys are lists of names."""
+    return next((text for names, text in table.items() if name in names.split()), None)
+
+
 def explain_module(module: str) -> str:
     """Returns the error text for a module below `monarch` that has no alias."""
-    for names, alternative in _MODULE_ALTERNATIVES.items():
-        if module.split(".")[1] in names.split():
-            return explain(f"module {module}", alternative)
+    if alternative := alternative_in(_MODULE_ALTERNATIVES, module.split(".")[1]):
+        return explain(f"module {module}", alternative)
     return explain(f"module {module}", "import from monarch.actor, .job, .rdma or .spmd")
 
 
 def missing(owner: str, name: str, known: type[Exception] = AttributeError) -> Exception:
     """Returns the error for a missing attribute. Its class is `known` if Monarch has the name."""
-    for names, alternative in _ALTERNATIVES.items():
-        if name in names.split():
-            return known(explain(name, alternative))
+    if alternative := alternative_in(_ALTERNATIVES, name):
+        return known(explain(name, alternative))
     return AttributeError(f"{owner} has no attribute {name!r}")
 
 

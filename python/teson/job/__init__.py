@@ -37,7 +37,6 @@ _ALTERNATIVES = {
 if not TYPE_CHECKING:
 
     def __getattr__(name):
-        for names, alternative in _ALTERNATIVES.items():
-            if name in names.split():
-                unsupported.refuse(alternative, name)
+        if alternative := unsupported.alternative_in(_ALTERNATIVES, name):
+            unsupported.refuse(alternative, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 import time
 from typing import Any, Callable
@@ -17,7 +16,7 @@ from teson.program import output_of
 from . import variables
 from .daemons import Processes, Ssh
 from .folder import Folder
-from .launcher import BATCH_VARIABLE, Launcher
+from .launcher import Launcher
 from .slurm import Slurm
 from .spec import Spec, tool_command
 
@@ -62,11 +61,6 @@ class Allocation:
     def is_attached(self) -> bool:
         return self._wait is not None
 
-    @property
-    def runs_this_program(self) -> bool:
-        """Is true in the program of a batch job."""
-        return os.environ.get(BATCH_VARIABLE) == str(self.folder.path)
-
     def start(self, client_script: str | None) -> None:
         try:
             self._launcher.start(client_script)
@@ -90,7 +84,7 @@ class Allocation:
 
     def is_running(self) -> bool:
         """A job in the scheduler's queue counts as running."""
-        if self.runs_this_program:
+        if self.folder.runs_this_program:
             return True
         if self.folder.is_released:
             return False
@@ -156,7 +150,7 @@ class Allocation:
             self._detach()
         finally:
             # A batch job ends with its program, and with that program's status.
-            if not self.runs_this_program and not self.folder.is_released:
+            if not self.folder.runs_this_program and not self.folder.is_released:
                 self._launcher.end()
                 self.folder.mark_released()
 
@@ -239,7 +233,7 @@ class _Wait:
         started = self._folder.agent_versions()
         present = native.control("present_ranks", pool=str(self._folder.path))
         # A batch job's program runs only once SLURM has started that job.
-        is_queued = not started and os.environ.get(BATCH_VARIABLE) != str(self._folder.path)
+        is_queued = not started and not self._folder.runs_this_program
         if is_queued or len(present) >= self._spec.host_count:
             self._short_since = None
             return

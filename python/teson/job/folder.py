@@ -17,6 +17,8 @@ from .spec import Saved, Spec, decode, encode, make_folder, tool_command, write_
 from .variables import digests
 
 ALLOCATIONS = ".monarch/allocations"
+# In the program of a batch job: the folder of its allocation.
+BATCH_VARIABLE = "TESON_BATCH_ALLOCATION"
 _LOG_LINES = 5
 
 
@@ -69,6 +71,11 @@ class Folder:
     @property
     def is_batch(self) -> bool:
         return (self.path / "batch").exists()
+
+    @property
+    def runs_this_program(self) -> bool:
+        """Is true in the program of a batch job."""
+        return os.environ.get(BATCH_VARIABLE) == str(self.path)
 
     @property
     def is_released(self) -> bool:

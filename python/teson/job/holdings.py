@@ -10,12 +10,11 @@ import contextlib
 import dataclasses
 import fcntl
 import functools
-import json
 import os
 import pathlib
 import threading
 from collections.abc import Iterator
-from typing import Any, NamedTuple, Union
+from typing import NamedTuple, Union
 
 from teson.actor import HostMesh, process, services, this_host, this_proc
 from teson.actor.actor_mesh import controller
@@ -23,8 +22,7 @@ from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
 
 from .allocation import Allocation, InUseError
-from .folder import Folder
-from .launcher import BATCH_VARIABLE
+from .folder import BATCH_VARIABLE, Folder
 from .spec import DEFAULT_JOB_PATH, Saved, Spec, decode, encode, make_folder, write_private
 
 
@@ -63,7 +61,7 @@ _refused: set[str] = set()  # the keys of jobs whose hosts another program was u
 
 def command_line_count() -> int:
     """Returns how many hosts `teson run` supplies, without the spares."""
-    options = _run_options()
+    options = services.run_options()
     named = len(options.get("names", ()))
     return int(options.get("nodes") or (named and max(named - options.get("spares", 0), 1)))
 
@@ -98,11 +96,11 @@ def prepare(claim: Claim, cache: str | None) -> None:
         holding = holding or _find_or_request(claim, cache)
         if isinstance(holding, Allocation):
             try:
-                holding.attach({**_run_options(), **claim.spec.settings})
+                holding.attach({**services.run_options(), **claim.spec.settings})
             except InUseError:
                 _refused.add(claim.key)
                 raise
-            if cache and not holding.runs_this_program:
+            if cache and not holding.folder.runs_this_program:
                 with _locked(cache):
                     _remember(holding, claim.spec, cache)
         _holdings[claim.key] = holding
@@ -177,10 +175,6 @@ def _give_up(claim: Claim, hosts: HostMesh) -> None:
         holding = _holding(claim)
         if holding and holding.all_hosts() == hosts:
             kill(claim)
-
-
-def _run_options() -> dict[str, Any]:
-    return dict(json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}")))
 
 
 def _allocation(folder: str | None) -> Allocation | None:

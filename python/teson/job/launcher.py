@@ -6,9 +6,6 @@ import abc
 
 from .folder import Folder
 
-# In the program of a batch job: the folder of its allocation.
-BATCH_VARIABLE = "TESON_BATCH_ALLOCATION"
-
 
 class Launcher(abc.ABC):
     """Keeps all that it knows in the folder, so that any later process can take over."""

@@ -7,8 +7,8 @@ import pathlib
 
 from .base import JobTrait
 from .classes import LocalJob, ProcessJob, SlurmJob, SSHJob
+from .folder import BATCH_VARIABLE
 from .kubernetes import KubernetesJob
-from .launcher import BATCH_VARIABLE
 from .spec import DEFAULT_JOB_PATH, decode
 
 _CLASSES: dict[str, type[JobTrait]] = {

@@ -9,7 +9,8 @@ import subprocess
 import sys
 import time
 
-from .launcher import BATCH_VARIABLE, Launcher
+from .folder import BATCH_VARIABLE
+from .launcher import Launcher
 from .variables import without_secrets
 
 _ANSWER_SECONDS_MAX = 120

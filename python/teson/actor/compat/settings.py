@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import json
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -75,7 +73,7 @@ def _check_encryption(transport: ChannelTransport | str) -> None:
     name = transport.value if isinstance(transport, ChannelTransport) else str(transport)
     if not name.startswith(("tls", "metatls")) or services.own_proc != services.MAIN_PROC:
         return
-    if not json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}")).get("encrypt"):
+    if not services.run_options().get("encrypt"):
         raise ValueError(
             f"the transport {name!r} needs TLS; start the program with `teson run --encrypt`"
         )

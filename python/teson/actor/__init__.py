@@ -1,5 +1,10 @@
 """Meshes of Python actors, with Monarch's API. The manual is docs/guides/python_actors.md.
 
+A program has one *main process*, which runs the user's script, and any number of *procs*: Python
+processes that the program has spawned on its hosts. An *actor* is an object with a mailbox that
+lives in one of these processes. A *mesh* is a handle to an array of hosts, procs or actors, and the
+*owner* of a mesh is the actor, or the main program, that has spawned the mesh.
+
 To follow a call through the code, read these modules in order:
 
 1. actor_mesh.py: an `Endpoint` encodes the arguments (message/), and passes them to the C++
@@ -8,8 +13,8 @@ To follow a call through the code, read these modules in order:
 3. future.py: the caller waits for the replies.
 
 The runtime's own work is done by two actors. The `Agent` of each process starts and stops the
-actors there (agent.py). The `Controller` in the main process starts all procs, and tells each
-failure to the owner of the failed mesh (controller.py, ownership.py).
+actors there (agent.py). The `Controller` in the main process starts all procs, and reports each
+failure to the owner of the failed mesh (controller.py, ownership.py). process.py starts both.
 """
 
 from typing import TYPE_CHECKING

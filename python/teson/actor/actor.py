@@ -1,4 +1,4 @@
-"""How users declare actors, and what a running actor knows of itself."""
+"""The `Actor` base class, the decorators for endpoints, and the identity of a running actor."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class ActorInstance(Explained):
     """One running actor. `rank` is its position in `proc_mesh`, on which it was spawned."""
 
     name: str
-    number: int  # which all actors of one mesh share
+    number: int  # the actor's address within its proc; all actors of one mesh have the same number
     rank: Point
     proc_mesh: Any
 

@@ -27,7 +27,7 @@ R = TypeVar("R")
 
 # Endpoints are addressed by index. These built-in endpoints come first, and then the user's.
 BUILT_IN = ("__init__", "__supervise__", "__fail__")
-# The members of a mesh that an endpoint of the same name may hide.
+# A user's endpoint may have one of these names, and then hides the mesh's member of that name.
 YIELDING = frozenset({"flatten", "initialized", "rename", "split", "stop"})
 # `choose` must not advance a generator that the user has seeded.
 _random = random.Random()
@@ -138,7 +138,8 @@ class Endpoint(Generic[P, R]):
             raise SupervisionError(f"{self._name}: {error.decode(errors='replace')}")
 
     def rref(self, /, *args: object, **kwargs: object) -> None:
-        """Says that there is no tensor engine. A `__getattr__` would slow down every call."""
+        """Raises an error, since Tesón has no tensor engine."""
+        # A `__getattr__` could explain all missing methods, but would slow down every call.
         raise missing("Endpoint", "rref")
 
     def __reduce__(self) -> tuple[Any, ...]:

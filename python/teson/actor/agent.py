@@ -1,4 +1,7 @@
-"""The actor in every process that starts and stops the user's actors there."""
+"""The Agent: a built-in actor in every process, which starts and stops the user's actors there.
+
+This class is unrelated to the C++ agent of a host (`teson host`), which starts the processes.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from .message import script
 from .proc_mesh import ProcMesh
 from .shape import Point
 
-# The agent sets no time limit on a stop, since its caller has one.
+# The Agent sets no time limit on stopping an actor, since the Agent's caller has a limit.
 FOREVER_SECONDS = 1e9
 
 
@@ -40,6 +43,7 @@ class Agent(Actor):
 
     @endpoint
     def report(self, owner: int, failure: MeshFailure) -> None:
+        """Passes a failure to the `__supervise__` of the actor with the number `owner`."""
         if actor := hosted.get(owner):
             actor.report(failure)
 

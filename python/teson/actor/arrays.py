@@ -1,4 +1,7 @@
-"""Tensors and NumPy arrays as raw memory. torch and NumPy are imported only when needed."""
+"""Converts tensors and NumPy arrays to and from raw memory.
+
+torch and NumPy are imported only when needed, since actors must work without these libraries.
+"""
 
 from __future__ import annotations
 

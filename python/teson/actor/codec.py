@@ -1,9 +1,13 @@
-"""The format of what `teson launch` stores and sends: data, never code.
+"""Serializes the values that `teson launch` stores and sends, as data and never as code.
 
-A value is a tag byte and a little-endian 64-bit word, which is the value itself, the number of
-bytes that follow, or the number of values that follow. Other types are an `x` with two values: the
-name of a builder in this file, and its arguments; then come the bytes of an array. Decoding imports
-no module that a message names, and runs no constructor of the user's.
+Actors' messages do not use this format; see message/ for those.
+
+An encoded value begins with a tag byte and a little-endian 64-bit word. Depending on the tag, the
+word is the value itself, the number of bytes that follow, or the number of values that follow.
+
+A type without a tag of its own, such as a dataclass or a tensor, has the tag `x` and two values:
+the name of a *builder* function in this file, and the builder's arguments. The elements of an array
+follow as raw bytes. Decoding imports no module that the data names, and runs no user's constructor.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ _COLLECTION_OF = {tag: cls for cls, tag in _TAG_OF.items()}
 
 
 class _Unsendable(Exception):
-    """A part of the value is not data. `path` has the keys that lead to it."""
+    """A part of the value cannot be encoded. `path` has the keys that lead to that part."""
 
     def __init__(self, kind: str, remedy: str) -> None:
         self.kind, self.remedy = kind, remedy
@@ -37,7 +41,7 @@ class _Unsendable(Exception):
 
 
 def encode(value: object) -> bytes:
-    """Raises TypeError, with the place in `value`, for a part that is not data."""
+    """Returns the encoded value, or raises a TypeError that names the part that is not data."""
     pieces: list[Any] = []
     try:
         _write(value, pieces)
@@ -115,6 +119,7 @@ def _write_built(value: Any, out: list[Any]) -> None:
 
 
 def _take_apart(value: Any) -> tuple[str, Iterable[object], arrays.Block | None]:
+    """Returns the name of the value's builder, the builder's arguments, and an array's memory."""
     cls = type(value)
     if cls in _STANDARD:
         return cls.__name__, _STANDARD[cls][0](value), None
@@ -125,7 +130,8 @@ def _take_apart(value: Any) -> tuple[str, Iterable[object], arrays.Block | None]
         return "enum", (names.name_of(cls), value.value), None
     if isinstance(value, tuple) and hasattr(cls, "_fields"):
         return "namedtuple", (names.name_of(cls), tuple(value)), None
-    # Another thread may be halfway through importing a library, so the type is asked first.
+    # Another thread may be halfway through importing torch or NumPy. So a library's attributes are
+    # read only if the value's type comes from that library.
     library = cls.__module__.partition(".")[0]
     module: Any = sys.modules.get(library)
     if library == "torch" and cls in (module.Tensor, module.nn.Parameter):
@@ -152,6 +158,7 @@ def _other_attributes(value: object, fields: dict[str, object]) -> dict[str, obj
 
 
 def _read(data: memoryview, at: int) -> tuple[Any, int]:
+    """Returns the value that begins at the offset `at`, and the offset after that value."""
     tag, word = _unpack(data, at)
     at += _HEAD_BYTES
     if tag == b"n":
@@ -205,7 +212,8 @@ def _dataclass(name: str, fields: dict[str, object], others: dict[str, object]) 
 
 def _ordered_dict(entries: dict[object, object], metadata: object) -> object:
     value = collections.OrderedDict(entries.items())
-    # Without these versions, load_state_dict takes a state_dict for an old one and converts it.
+    # A state_dict's metadata holds its modules' versions. Without the metadata, load_state_dict
+    # would assume an old format and convert the entries.
     if metadata is not None:
         vars(value)["_metadata"] = metadata
     return value
@@ -225,7 +233,8 @@ def _namedtuple(name: str, items: tuple[object, ...]) -> object:
     return tuple.__new__(cls, items)
 
 
-# For each type: the arguments of a value, and the function that builds it from them.
+# For each type of the standard library: a function that returns a value's arguments, and the
+# builder that makes the value from those arguments.
 _STANDARD: dict[type, tuple[Callable[[Any], Iterable[object]], Callable[..., object]]] = {
     int: (lambda value: [hex(value)], lambda digits: int(digits, 16)),
     complex: (lambda value: (value.real, value.imag), complex),

@@ -1,4 +1,11 @@
-"""The actor in the main process that starts all procs and routes all failures."""
+"""The Controller: a built-in actor in the main process, which starts procs and routes failures.
+
+Every spawn and every stop passes through the Controller, so its supervision tree (ownership.py) is
+complete. The Controller is unrelated to the controller of a training run (teson/cluster/control/).
+
+Hosts come in *pools*. The hosts of the `teson run` command line are the pool with the empty name,
+and each allocation of a `teson.job` is another pool.
+"""
 
 from __future__ import annotations
 
@@ -18,28 +25,29 @@ from .ownership import PROC, Address, Ownership
 from .proc_mesh import HostMesh, ProcMesh
 from .shape import Region
 
-# A host, as its pool and its index there. The program's own host is in no pool.
+# A host, given as its pool and its index in that pool. The main process's host is in no pool.
 Place = tuple[str, int]
 _OWN_PLACE = "", -1
 
 
 class Controller(Actor):
     def __init__(self, options: dict[str, Any]) -> None:
-        """`options` are those of `teson run`."""
+        """Takes the command-line options of `teson run`."""
         self._options = options
         self._tree = Ownership((services.MAIN_PROC, services.MAIN))
         self._actor_ids = itertools.count(services.FIRST_USER_ACTOR)
         self._meshes: dict[tuple[int, ...], str] = {}  # the names of proc meshes, by their procs
         self._host_count: int | None = None
         self._address = "127.0.0.1"
-        self._hosts = {services.MAIN_PROC: os.uname().nodename}  # by proc
-        self._places: dict[int, Place] = {services.MAIN_PROC: _OWN_PLACE}  # by proc
-        self._given_up: set[Place] = set()
-        self._releases: dict[frozenset[Place], Callable[[], None]] = {}  # of the jobs
+        self._hosts = {services.MAIN_PROC: os.uname().nodename}  # each proc's host name
+        self._places: dict[int, Place] = {services.MAIN_PROC: _OWN_PLACE}  # each proc's host
+        self._given_up: set[Place] = set()  # the hosts of `HostMesh.shutdown`
+        # For each job's hosts, the function that releases the job's allocation.
+        self._releases: dict[frozenset[Place], Callable[[], None]] = {}
 
     @endpoint
     def address(self) -> str:
-        """Returns the address at which the other hosts reach this one."""
+        """Returns the address at which the other hosts reach the main process's host."""
         return self._address
 
     @endpoint
@@ -48,7 +56,10 @@ class Controller(Actor):
 
     @endpoint
     def joined_hosts(self) -> HostMesh | None:
-        """Returns None until they are all there."""
+        """Returns the command line's hosts, or None until all of these hosts have joined.
+
+        The first call launches the hosts' agents.
+        """
         if self._host_count is None:
             programs = str((native.PACKAGE / "bin").resolve())
             python = "python3" if self._options.get("container") else sys.executable
@@ -64,12 +75,12 @@ class Controller(Actor):
 
     @endpoint
     def attach(self, request: dict[str, Any]) -> None:
-        """Calls the agents of a job's allocation."""
+        """Asks the agents of a job's allocation to join this program."""
         self._address = native.control("attach_allocation", **request)
 
     @endpoint
     def lend_hosts(self, hosts: HostMesh, release: Callable[[], None]) -> None:
-        """Notes that a job has these hosts. It calls `release` once all of them are shut down."""
+        """Records a job's hosts. `release` is called once the program has shut all of them down."""
         places = frozenset(self._places_of(hosts))
         self._given_up -= places
         self._releases = {
@@ -79,6 +90,7 @@ class Controller(Actor):
 
     @concurrent_endpoint
     async def stop_hosts(self, hosts: HostMesh, gives_up: bool) -> None:
+        """Stops each proc mesh that has a proc on these hosts. `gives_up` also frees the hosts."""
         places = set(self._places_of(hosts))
         if gives_up:
             self._given_up |= places - {_OWN_PLACE}
@@ -100,7 +112,10 @@ class Controller(Actor):
         envs: list[dict[str, str]],
         owner: Address,
     ) -> ProcMesh | None:
-        """Returns None while a lost host awaits a spare. `envs` has one entry, or one per rank."""
+        """Starts procs and returns their mesh, or returns None while a lost host awaits a spare.
+
+        `envs` holds one environment for all ranks, or one for each rank.
+        """
         self._check_lives(owner)
         if twice := hosts.sizes.keys() & per_host.keys():
             raise ValueError(f"per_host: the hosts have a dimension {min(twice)!r}; rename yours")
@@ -137,7 +152,7 @@ class Controller(Actor):
 
     @endpoint
     def register(self, mesh: ActorMesh, owner: Address) -> ActorMesh:
-        """Returns the mesh with a number for its actors."""
+        """Records the owner of a new actor mesh. Returns the mesh with its actors' number."""
         self._check_lives(owner)
         mesh = dataclasses.replace(mesh, _actor=next(self._actor_ids))
         self._tree.add(owner, mesh, mesh._name, [(proc, mesh._actor) for proc in mesh._procs])
@@ -152,13 +167,15 @@ class Controller(Actor):
 
     @concurrent_endpoint
     async def stopped(self, actor: Address) -> None:
+        """Learns from an Agent that an actor has stopped, and stops the meshes that it owned."""
         await self._stop(self._tree.remove([actor]))
 
     @concurrent_endpoint
     async def failed(self, address: Address, cause: str) -> None:
+        """Reports a dead actor or proc to its owner, and stops the meshes that it owned."""
         reports, orphans = self._tree.fail(address, cause)
         for (proc, actor), failure in reports:
-            # An owner that has just died is reported in its turn.
+            # If the owner has just died too, the owner's own failure will be reported.
             with contextlib.suppress(SupervisionError):
                 agents([proc]).report.broadcast(actor, failure)
         await self._stop(orphans)
@@ -178,7 +195,7 @@ class Controller(Actor):
         procs = {proc for proc, actor in addresses if actor == PROC}
         for proc, actor in addresses:
             if proc not in procs:
-                # An orphan may hang, so nobody waits for it.
+                # An actor that has lost its owner may hang, so the reply is not awaited.
                 agents([proc]).stop_actor.call_one(actor)
         self._meshes = {mesh: name for mesh, name in self._meshes.items() if procs.isdisjoint(mesh)}
         for proc in procs:

@@ -1,4 +1,4 @@
-"""What callers and supervisors learn of failures."""
+"""The exceptions that callers get, and the failure reports that supervisors get."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ def unhandled_fault_hook(failure: MeshFailure) -> None:
     raise SystemExit(1)
 
 
+# The exception classes that every process has, by name.
 _KNOWN = {
     cls.__name__: cls
     for cls in (SupervisionError, *vars(builtins).values())

@@ -1,4 +1,4 @@
-"""Waiting for replies, by blocking or with asyncio."""
+"""Futures, through which a caller waits for replies, by blocking or with asyncio."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Failed(NamedTuple):
 
 
 class Replies:
-    """What has arrived for one call: (rank, value or Failed), in the order of arrival."""
+    """Collects the replies to one call. `arrived` lists (rank, value or Failed) as they arrive."""
 
     __slots__ = ("name", "size", "arrived", "failure", "handle", "lock", "_last")
 

@@ -272,7 +272,8 @@ class HostedActor:
 class _BackgroundTasks:
     """Prints the exception of a task that nobody awaits.
 
-    asyncio prints it only when the task is garbage collected, so never for `self.task`.
+    asyncio prints such an exception only when the task is garbage collected. That never happens
+    if the actor holds on to the task, as in `self.task = asyncio.create_task(…)`.
     """
 
     # Whoever waits for a failed task needs a few turns of the loop to take its exception.
@@ -307,7 +308,7 @@ class _BackgroundTasks:
 
 
 def _has_unseen_exception(task: asyncio.Task[Any]) -> bool:
-    """asyncio has no public way to ask this, and `task.exception()` counts as seeing it."""
+    """Reads a private flag of asyncio, since `task.exception()` would mark the error as seen."""
     return bool(getattr(task, "_log_traceback", False))
 
 
@@ -330,6 +331,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def handle(actor: int, endpoint: int, address: int, size: int, port: int | None) -> None:
+    """Receives a message from the C++ runtime. The message's memory is valid during this call."""
     if endpoint == _INIT:
         # This keeps one Python thread state for the actor's life. Otherwise ctypes would make a
         # state for each message, which is slow and loses thread-local data.

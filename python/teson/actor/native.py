@@ -1,4 +1,8 @@
-"""The C++ runtime, through the C interface in python/actors."""
+"""Loads the C++ actor runtime with ctypes. The C interface is implemented in python/actors/.
+
+Messages take the direct functions of messages.cpp, such as `call` and `cast` (a call without a
+reply). All other operations are rare, and pass through `control` as JSON.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ _control = _function("control", c_char_p, c_char_p, c_char_p)
 
 
 def init(*functions: Callable[..., None]) -> None:
-    """Sets the Callbacks of binding.h."""
+    """Gives the runtime its callbacks, in the order of `Callbacks` in binding.h."""
     _kept_alive[:] = (wrap(function) for wrap, function in zip(_CALLBACKS, functions))
     _function("init", None, *_CALLBACKS)(*_kept_alive)
 

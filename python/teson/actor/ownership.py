@@ -1,4 +1,8 @@
-"""The supervision tree. It only decides, and the Controller sends the reports and the stops."""
+"""The supervision tree, which records who owns each proc and actor.
+
+The tree only decides what a failure or a stop affects. The Controller then sends the messages. An
+*orphan* is a proc or actor whose owner has ended, and must be stopped too.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Addresses to which any process can send values."""
+"""Ports: addresses to which any process can send values. channels.py has the receiving end."""
 
 from __future__ import annotations
 

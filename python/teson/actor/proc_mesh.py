@@ -1,4 +1,7 @@
-"""Handles to hosts and processes."""
+"""Meshes of hosts and of procs: `HostMesh.spawn_procs` starts procs, and `ProcMesh.spawn` actors.
+
+A mesh is only a handle. The Controller (controller.py) holds the state, and does the work.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from .message import script
 from .shape import Extent, Mesh, Point, Region
 from .unsupported import missing
 
-# How often the controller is asked again while hosts are awaited.
+# A caller that waits for hosts polls the Controller at this interval.
 POLL_SECONDS = 0.1
 
 A = TypeVar("A", bound=Actor)
@@ -30,7 +33,7 @@ R = TypeVar("R")
 
 @dataclasses.dataclass(unsafe_hash=True, repr=False)
 class ProcMesh(Mesh):
-    """Processes. They run until they are stopped, or the actor that spawned them ends."""
+    """A mesh of processes. They run until the mesh is stopped, or its owner ends."""
 
     _procs: tuple[int, ...]
     _program: int = services.program_field()
@@ -53,14 +56,15 @@ class ProcMesh(Mesh):
             message.warn_of_own_settings(cls)
         unnumbered = ActorMesh(Region.whole(self.sizes), name, 0, procs, endpoints)
         mesh = result_of(controller().register.call_one(unnumbered, _caller()))
-        # Once all mailboxes exist, no message can overtake the spawn, whatever route it takes.
+        # This waits until all mailboxes exist. Otherwise a message from another proc could arrive
+        # before its actor.
         result_of(
             agents(procs).spawn._call_survivors(mesh, cls.__qualname__, arguments, script.program)
         )
         return cast(A, mesh)
 
     def stop(self, reason: str = "") -> Future[None]:
-        """Ends the processes. Their actors get five seconds for the messages that they have."""
+        """Ends the processes. Their actors get five seconds to finish their queued messages."""
         if len(self) != len(self._procs):
             raise ValueError("a slice cannot be stopped; stop the mesh that spawn_procs returned")
         return controller().stop_procs.call_one(self._selected())
@@ -103,9 +107,9 @@ def default_bootstrap_cmd() -> BootstrapCommand:
 
 @dataclasses.dataclass(unsafe_hash=True, repr=False)
 class HostMesh(Mesh):
-    """Machines: some of a job's or of the command line's, or the one of the proc `_beside`."""
+    """A mesh of machines, from `cluster_hosts`, `this_host` or a job."""
 
-    _beside: int | None
+    _beside: int | None  # for `this_host()`, the proc whose host this is
     _program: int = services.program_field()
     _pool: str = ""  # the folder of a job's allocation, or empty for the command line's hosts
 
@@ -182,7 +186,11 @@ class HostMesh(Mesh):
 
 @functools.cache
 def _bootstrap_thread() -> concurrent.futures.Executor:
-    """The thread lasts as long as the proc: PR_SET_PDEATHSIG ties a child to its parent thread."""
+    """Returns the thread on which `bootstrap` functions run.
+
+    The thread must last as long as the proc. A function may start a child process with
+    PR_SET_PDEATHSIG, and Linux kills such a child when the thread that started it ends.
+    """
     return concurrent.futures.ThreadPoolExecutor(1, "bootstrap")
 
 
@@ -199,6 +207,7 @@ def _run_bootstrap(procs: ProcMesh, function: bytes, program: script.Program) ->
 
 
 def _caller() -> tuple[int, int]:
+    """Returns the address of the running actor or of the main program, which owns new meshes."""
     running = actor.running.get(None)
     if running and running[0].number != services.MAIN:
         return services.own_proc, running[0].number
@@ -206,7 +215,7 @@ def _caller() -> tuple[int, int]:
 
 
 def result_of(future: Future[R], timeout: float | None = None) -> R:
-    """Raises the errors of the runtime's own actors as ordinary ones."""
+    """Waits for a built-in actor's reply. Raises the actor's exception without an ActorError."""
     try:
         return future.get(timeout)
     except ActorError as error:

@@ -1,4 +1,8 @@
-"""The start and the end of the main process, and of procs."""
+"""Starts and shuts down the runtime, in the main process and in procs.
+
+The main process starts the runtime when the program first asks for a mesh, as with `this_host()`,
+and shuts the runtime down at exit. A proc runs `serve` as its main function.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,9 @@ from .message import script
 from .proc_mesh import POLL_SECONDS, A, HostMesh, ProcMesh, result_of
 from .shape import Extent, Point, Region
 
-# How long actors get for their last messages when the program ends, and when it fails.
+# The time that actors get for their last messages, when the program ends normally or fails.
 _EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
-# An actor that takes longer to stop is named, since its work is about to be lost.
+# An actor that takes longer than this to stop gets a warning, since its work is about to be lost.
 _QUIET_SECONDS = 4.0
 _HEARTBEAT_SECONDS = 2.0
 
@@ -41,7 +45,7 @@ on_unhandled_fault: Callable[[MeshFailure], None] = unhandled_fault_hook
 
 
 class Main(Actor):
-    """Owns what the main program spawns."""
+    """Stands for the main program as the owner of its meshes, and so gets their failures."""
 
     def __supervise__(self, failure: MeshFailure) -> bool:
         try:
@@ -63,9 +67,9 @@ def this_host() -> HostMesh:
 
 
 def cluster_hosts(timeout: float | None = None) -> HostMesh:
-    """Waits for the hosts of `teson run`, or of the SLURM job; without either, it is this host.
+    """Waits for the hosts of `teson run` or of the SLURM job, and returns their mesh.
 
-    The mesh has one dimension, "hosts".
+    The mesh has one dimension, "hosts". Without a cluster, it has only this host.
     """
     began = time.monotonic()
     _start()
@@ -132,7 +136,7 @@ def current_actor_name() -> str:
 
 
 def _start() -> None:
-    """Makes this the main process, unless it is a proc. Every mesh descends from a call of this."""
+    """Starts the runtime of the main process, once. In a proc, `serve` has started the runtime."""
     if services.is_forked:
         raise services.fork_error()
     script.check_main_guard()
@@ -157,12 +161,12 @@ def _start() -> None:
 
 
 def serve() -> None:
-    """Is the main function of a proc."""
+    """Runs a proc: connects to the main process, and serves until that process stops the proc."""
     faulthandler.enable(all_threads=False)
     startup.adopt_program()
     native.init(hosting.handle, hosting.destroy, _failed)
     services.own_proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))
-    # The runtime has unset its ticket, which may hold the secret, but Python keeps a copy.
+    # TESON_PROC may hold the job's secret. The runtime has unset it, but os.environ has a copy.
     os.environ.pop("TESON_PROC", None)
     _join()
     native.control("serve")
@@ -179,6 +183,7 @@ def _join() -> None:
 
 
 def _take_folder(path: str, heartbeat: float) -> None:
+    """Starts the C++ runtime in the first run folder that no other program is using."""
     chosen = os.environ.get("TESON_ACTOR_DIR")
     secret = os.environ.get("TESON_JOB_SECRET") or secrets.token_hex(32)
     remedy = "set TESON_ACTOR_DIR to a new, writable folder"
@@ -197,6 +202,7 @@ def _take_folder(path: str, heartbeat: float) -> None:
 
 
 def _host(cls: type, actor: int, *args: object) -> None:
+    """Starts a built-in actor in this process, under its fixed number."""
     proc = ProcMesh(Region(), (services.own_proc,))
     instance = ActorInstance(f"teson.{cls.__name__.lower()}", actor, Point(0, {}), proc)
     hosted = hosting.HostedActor(instance, cls.__name__, services.ENDPOINTS[actor])
@@ -204,6 +210,7 @@ def _host(cls: type, actor: int, *args: object) -> None:
 
 
 def _failed(proc: int, actor: int, report: bytes) -> None:
+    """Receives the death of an actor or a proc from the C++ runtime."""
     if not _is_ending:
         controller().failed.broadcast((proc, actor), report.decode(errors="replace"))
 
@@ -220,7 +227,7 @@ def _stop_own_actors(seconds: float) -> None:
         left = max(0, began + within - time.monotonic())
         return native.control("stop_actor", actor=actor, seconds=left)
 
-    # Younger actors may still need older ones.
+    # The newest actor stops first, since its last messages may call older actors.
     for actor, hosted in sorted(hosting.hosted.copy().items(), reverse=True):
         if actor < services.FIRST_USER_ACTOR or stop(actor, min(seconds, _QUIET_SECONDS)):
             continue

@@ -1,4 +1,7 @@
-"""How to reach the runtime's own actors, and which process this is."""
+"""The addresses of the built-in actors, and this process's identity within the program.
+
+This module imports no other module of the package, so that all of them can use it.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,11 @@ import sys
 from typing import Any
 
 MAIN_PROC = 0
-# Actor numbers start at DynamicActors::first_actor. MAIN owns what the main program spawns.
+# Actor numbers start at DynamicActors::first_actor (teson/actor/dynamic.h). The built-in actors
+# have fixed numbers, and MAIN owns the meshes that the main program spawns.
 AGENT, CONTROLLER, MAIN, FIRST_USER_ACTOR = range(1 << 32, (1 << 32) + 4)
-# In the order of `endpoints_of`. An actor whose class has others does not start.
+# The endpoints of each built-in actor, in alphabetical order, as `endpoints_of` returns them. An
+# actor does not start if its class has other endpoints, so add each new endpoint here.
 ENDPOINTS: dict[int, tuple[str, ...]] = {
     AGENT: ("apply", "fail_actor", "report", "run", "spawn", "stop_actor"),
     CONTROLLER: (
@@ -31,7 +36,7 @@ ENDPOINTS: dict[int, tuple[str, ...]] = {
     MAIN: (),
 }
 
-# process.py sets these.
+# These variables are set when the runtime starts, or the process forks (process.py).
 own_proc = MAIN_PROC
 is_forked = False
 # A random number that all processes of one program share.
@@ -49,9 +54,10 @@ def program_field() -> int:
 
 
 def check_program(made_in: int, handle: object) -> None:
-    """Every program numbers its procs alike, so a foreign handle would reach the wrong ones.
+    """Raises an error if a mesh or a port was made in another program, or before a fork.
 
-    The check comes at use, since an object that merely holds a handle may be saved and loaded.
+    All programs number their procs from 0, so such a handle would reach the wrong procs. A handle
+    is checked when it is used, and not when it is unpickled, since a checkpoint may contain one.
     """
     if is_forked:
         raise fork_error()
@@ -63,7 +69,7 @@ def check_program(made_in: int, handle: object) -> None:
 
 
 def run_options() -> dict[str, Any]:
-    """Returns the options of `teson run`, or none under plain Python."""
+    """Returns the options of `teson run`, or an empty dict under plain Python."""
     return dict(json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}")))
 
 

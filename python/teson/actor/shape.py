@@ -68,7 +68,10 @@ class Point(Mapping[str, int]):
 
 
 class Region(NamedTuple):
-    """Some ranks of a mesh, as in teson/actor/region.h. A dimension is (name, size, stride)."""
+    """A strided selection of a mesh's ranks, like a view of a tensor (teson/actor/region.h).
+
+    Each dimension is (name, size, stride).
+    """
 
     offset: int = 0
     dimensions: tuple[tuple[str, int, int], ...] = ()

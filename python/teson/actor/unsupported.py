@@ -10,6 +10,7 @@ _NO_TENSOR_ENGINE = (
 )
 _TOOLS = "use `teson ps`, `teson logs` and `teson trace`"
 _SAME_CODE = "give all hosts the same code and Python"
+# Each key lists names of Monarch, and its value says what to use in their place.
 _ALTERNATIVES = {
     "attach attach_to_workers hosts_from_config run_worker_loop_forever "
     "run_worker_loop_until_shutdown start_worker_loop_forever": HOSTS,
@@ -25,7 +26,7 @@ _ALTERNATIVES = {
     "sync_workspace with_python_executable": _SAME_CODE,
     "proc_bind": "call os.sched_setaffinity in the actor's constructor",
 }
-# By the first part of a module's name after `monarch.`.
+# The same for Monarch's modules, by the first part of their name after `monarch.`.
 _MODULE_ALTERNATIVES = {
     "builtins common controller fetch gradient mesh_controller simulator tensor_engine": (
         _NO_TENSOR_ENGINE
@@ -60,14 +61,14 @@ def missing(owner: str, name: str, known: type[Exception] = AttributeError) -> E
 
 
 def refuse(alternative: str, name: str) -> None:
-    """Is the `__getattr__` of a module that only stands in for Monarch's."""
+    """Serves as the `__getattr__` of an empty module that takes the place of one of Monarch's."""
     if name.startswith("_"):
         raise AttributeError(name)
     raise ImportError(explain(name, alternative))
 
 
 class Explained:
-    """A base class whose missing attributes name their alternatives."""
+    """A base class that names the alternative when a program asks for an attribute of Monarch's."""
 
     if not TYPE_CHECKING:
 

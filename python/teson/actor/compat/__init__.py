@@ -10,7 +10,7 @@ from .. import services
 
 @functools.cache
 def say_ignored(subject: str, alternative: str) -> None:
-    """Prints a notice once. Procs stay silent, since each imports the same script."""
+    """Prints a notice once. Procs print none, since each proc imports the same script again."""
     if services.own_proc == services.MAIN_PROC:
         services.warn(f"Monarch's {subject} is ignored; {alternative}")
 

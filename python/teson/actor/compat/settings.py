@@ -1,4 +1,4 @@
-"""Monarch's configuration. Its keys tune Monarch's runtime, so Tesón only remembers them."""
+"""Monarch's configuration API. The settings tune Monarch's runtime, so Tesón only stores them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from .. import services
 from . import say_ignored
 
-# Programs assign to this as `monarch.actor.config.prefix_python_logs_with_actor`.
+# Programs assign to this variable as `monarch.actor.config.prefix_python_logs_with_actor`.
 prefix_python_logs_with_actor = False
 
 _settings: dict[str, Any] = {}
@@ -35,7 +35,7 @@ class Encoding(enum.Enum):
 
 
 def enable_transport(transport: ChannelTransport | str) -> None:
-    """Is ignored, except that a request for TLS is an error without `teson run --encrypt`."""
+    """Has no effect, except that a request for TLS is an error without `teson run --encrypt`."""
     configure(default_transport=transport)
 
 
@@ -69,7 +69,7 @@ def configured(**overrides: Any) -> Iterator[dict[str, Any]]:
 
 
 def _check_encryption(transport: ChannelTransport | str) -> None:
-    """Ignoring a request for TLS would send the program's messages in the clear."""
+    """Refuses a request for TLS that Tesón would not meet, rather than send messages in clear."""
     name = transport.value if isinstance(transport, ChannelTransport) else str(transport)
     if not name.startswith(("tls", "metatls")) or services.own_proc != services.MAIN_PROC:
         return

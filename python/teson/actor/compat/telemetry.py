@@ -1,4 +1,4 @@
-"""Monarch's tracing and metrics, which record nothing here."""
+"""Monarch's API for tracing and metrics. Tesón accepts the calls, and records nothing."""
 
 from __future__ import annotations
 

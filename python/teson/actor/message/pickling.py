@@ -1,4 +1,4 @@
-"""cloudpickle, with large tensors and arrays outside the pickle.
+"""Pickles messages with cloudpickle, but keeps large tensors and arrays outside the pickle.
 
 Each large tensor or array is a block of raw memory. A message without blocks is a plain pickle.
 Any other message has a zero byte, the number of blocks and the size of each block as little-endian
@@ -59,7 +59,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: Any) -> Any:
         cls: Any = type(value)
-        # Another thread may be halfway through importing a library, so the type is asked first.
+        # Another thread may be halfway through importing torch or NumPy. So a library's attributes
+        # are read only if the value's type comes from that library.
         if cls.__module__ == "torch" and cls is sys.modules["torch"].Tensor:
             if arrays.is_dense(value) and not value.is_meta:
                 arguments, block = arrays.from_tensor(value.cpu())

@@ -1,4 +1,4 @@
-"""The program's own source code, as it was when the program began.
+"""Gives procs the program's source code, as that code was when the program began.
 
 If the script starts its actors under a `__main__` guard, procs import the script, and a message
 holds only the names of its top-level classes and functions. Otherwise cloudpickle copies their
@@ -44,9 +44,9 @@ class Outline(NamedTuple):
     """How the script's text uses global names."""
 
     uses: dict[str, set[str]]  # for each top-level name: the names that its definition uses
-    rebound: set[str]  # bound under the guard, or by a function
-    assigned: set[str]  # bound at the top level, other than by importing them
-    patched: set[str]  # attributes such as Model.forward, bound under the guard or by a function
+    rebound: set[str]  # the names that a function, or the code under the `__main__` guard, assigns
+    assigned: set[str]  # the names that top-level code assigns, other than by importing them
+    patched: set[str]  # the attributes, such as Model.forward, that a function or the guard assigns
 
 
 program = Program({})

@@ -1,4 +1,4 @@
-"""How a proc is started, and how it takes on the main program's arguments, path and folder.
+"""Builds a proc's command, and gives the proc the main program's arguments, path and folder.
 
 A proc normally runs the main program's Python. Under `teson run --container`, the main program is
 outside the container, so a proc uses the image's Python, libraries and Tesón instead.
@@ -27,14 +27,14 @@ _PROC_MAIN = (
 
 
 def command(name: str, in_container: bool) -> list[str]:
-    """Returns a proc's command. Its last word is for people who read the process list."""
+    """Returns a proc's command. The last argument only shows the mesh's name in `ps`."""
     if in_container:
         return ["/usr/bin/env", "teson", "run", "-m", __name__, name]
     return [sys.executable, "-u", "-c", _PROC_MAIN, str(PACKAGE.parent), name]
 
 
 def environment(in_container: bool) -> dict[str, str]:
-    """Returns the variable that describes the main program to `adopt_program`."""
+    """Returns the environment variable that describes the main program to `adopt_program`."""
     program = {
         "argv": sys.argv,
         "path": _users_path() if in_container else sys.path,
@@ -48,7 +48,7 @@ def environment(in_container: bool) -> dict[str, str]:
 
 
 def adopt_program() -> None:
-    """Makes this proc resemble the main program."""
+    """Gives this proc the main program's `sys.argv`, `sys.path` and working directory."""
     program = json.loads(os.environ.pop(_PROGRAM_VARIABLE))
     sys.argv = program["argv"]
     services.program_id = program["id"]
@@ -98,7 +98,7 @@ def _users_path() -> list[str]:
 
 
 def _check_python(outside: str) -> None:
-    """Messages hold bytecode, which crashes another version of Python."""
+    """Requires the main program's version of Python, since messages may hold its bytecode."""
     inside = sysconfig.get_python_version()
     if inside != outside:
         sys.exit(

@@ -51,7 +51,7 @@ def faults_of(path, includers):
     folder = folder_of(path)
     relative = path.relative_to(ROOT).as_posix()
     program = next((p for p in NOT_IN_PROGRAM if relative.startswith(p + "/")), None)
-    torch_allowed = folder in TORCH_FOLDERS or relative.startswith(("apps/worker/", "examples/", "tests/cuda/", "tests/passes/", "tests/releases/", "bench/"))
+    torch_allowed = folder in TORCH_FOLDERS or relative.startswith(("apps/worker/", "examples/", "tests/cuda/", "tests/passes/", "tests/test_device/", "tests/releases/", "bench/"))
     for number, name in includes(path):
         where = f"{relative}:{number}: "
         target = name.split("/")[1] if name.startswith("teson/") and name.count("/") >= 2 else None

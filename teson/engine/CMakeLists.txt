@@ -1,8 +1,7 @@
 teson_folder(engine TORCH PARTS device exported parallel passes DEPENDS teson_worker teson_plan teson_graph teson_model teson::torch)
 if(TESON_BUILD_TESTS)
-  add_subdirectory(test_device)
-  target_sources(teson_engine_test PRIVATE test_device/test_device_test.cpp)
-  teson_unity_group(main test_device/test_device_test.cpp)
+  target_sources(teson_engine_test PRIVATE ${PROJECT_SOURCE_DIR}/tests/test_device/test_device_test.cpp)
+  teson_unity_group(main ${PROJECT_SOURCE_DIR}/tests/test_device/test_device_test.cpp)
   # One suite over every pass and backend, the hooks route's too.
   set(suite tests/passes/passes_test.cpp tests/passes/module_stand_in.cpp python/engines/hooks_pass.cpp python/engines/transfers.cpp python/engines/libtorch/make_engine.cpp)
   list(TRANSFORM suite PREPEND ${PROJECT_SOURCE_DIR}/)

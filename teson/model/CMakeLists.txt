@@ -1,6 +1,6 @@
 teson_folder(model TORCH DEPENDS teson_graph teson_job teson::torch TEST_DEPENDS teson_weights nlohmann_json::nlohmann_json)
 if(TARGET teson_model_test)
   target_compile_definitions(teson_model_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
-  target_sources(teson_model_test PRIVATE ../engine/test_device/flash_kernels.cpp)
-  teson_unity_group(main ../engine/test_device/flash_kernels.cpp)
+  target_sources(teson_model_test PRIVATE ${PROJECT_SOURCE_DIR}/tests/test_device/flash_kernels.cpp)
+  teson_unity_group(main ${PROJECT_SOURCE_DIR}/tests/test_device/flash_kernels.cpp)
 endif()

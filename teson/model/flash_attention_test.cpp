@@ -103,7 +103,7 @@ TEST(FlashAttention, tiles_equal_the_definition_and_have_the_meta_strides) {
   expect_naive_results(/*fused=*/false, at::kBFloat16, 6, 2e-2);
 }
 
-// The kernels are the stand-ins in engine/test_device/flash_kernels.cpp.
+// The kernels are the stand-ins in tests/test_device/flash_kernels.cpp.
 TEST(FlashAttention, fused_kernels_equal_the_definition_and_have_the_meta_strides) {
   expect_naive_results(/*fused=*/true, at::kBFloat16, 8, 2e-2);
   EXPECT_THROW(fused_attention(attention_cases(at::kFloat, 8).front()), c10::Error);

@@ -20,10 +20,10 @@
 #include "teson/engine/flat_parameters.h"
 #include "teson/engine/gradient_check.h"
 #include "teson/engine/model_definition.h"
-#include "teson/engine/test_device/test_device.h"
 #include "teson/train/rank_fixture.h"
 #include "teson/train/sharding/shared_arrays.h"
 #include "tests/passes/module_stand_in.h"
+#include "tests/test_device/test_device.h"
 
 namespace teson::engine {
 namespace {

@@ -1,4 +1,4 @@
-"""Runs the real programs on the test device (teson/engine/test_device)."""
+"""Runs the real programs on the test device (tests/test_device)."""
 
 import json
 import os

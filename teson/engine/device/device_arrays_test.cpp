@@ -14,11 +14,11 @@
 #include "teson/engine/device/torch_calls.h"
 #include "teson/engine/devices.h"
 #include "teson/engine/llama_engine.h"
-#include "teson/engine/test_device/test_device.h"
 #include "teson/train/optim/adamw.h"
 #include "teson/train/optim/muon.h"
 #include "teson/train/optim/sgd.h"
 #include "teson/train/testing.h"
+#include "tests/test_device/test_device.h"
 
 namespace teson::engine {
 namespace {

@@ -7,7 +7,7 @@ torch=$packages/torch
 mkdir -p "$out"
 cd "$out"
 for name in runtime operators nccl; do
-  sources=("$here/$name.cpp" "$here/mock.h" "$checkout/teson/engine/test_device" "$torch/version.py")
+  sources=("$here/$name.cpp" "$here/mock.h" "$checkout/tests/test_device" "$torch/version.py")
   [[ -e $name.o && -z $(find "${sources[@]}" -newer "$name.o") ]] ||
     c++ -std=gnu++20 -O1 -fPIC -DFMT_HEADER_ONLY -I"$checkout" -isystem "$torch/include" \
       -isystem "$packages/nvidia/cu13/include" -c "$here/$name.cpp"

@@ -3,19 +3,19 @@
 #define ncclRecv stand_in_receive
 #define ncclAllGather stand_in_all_gather
 #define ncclGroupEnd stand_in_group_end
-#include "teson/engine/test_device/nccl.cpp"
+#include "tests/test_device/nccl.cpp"
 #undef ncclSend
 #undef ncclRecv
 #undef ncclAllGather
 #undef ncclGroupEnd
 #include "mock.h"
-#include "teson/engine/test_device/bootstrap.cpp"
-#include "teson/engine/test_device/communicator.cpp"
-#include "teson/engine/test_device/counters.cpp"
-#include "teson/engine/test_device/faults.cpp"
-#include "teson/engine/test_device/local_socket.cpp"
-#include "teson/engine/test_device/peer_link.cpp"
-#include "teson/engine/test_device/scopes.cpp"
+#include "tests/test_device/bootstrap.cpp"
+#include "tests/test_device/communicator.cpp"
+#include "tests/test_device/counters.cpp"
+#include "tests/test_device/faults.cpp"
+#include "tests/test_device/local_socket.cpp"
+#include "tests/test_device/peer_link.cpp"
+#include "tests/test_device/scopes.cpp"
 
 using namespace teson::test_device;
 

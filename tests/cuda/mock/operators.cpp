@@ -14,7 +14,7 @@
 #include <c10/util/ScopeExit.h>
 
 #include "mock.h"
-#include "teson/engine/test_device/allocator.h"
+#include "tests/test_device/allocator.h"
 
 namespace {
 

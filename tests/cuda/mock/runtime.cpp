@@ -14,9 +14,9 @@
 #include <sys/mman.h>
 
 #include "mock.h"
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/race_detector.cpp"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/race_detector.cpp"
 
 using namespace teson::test_device;
 using mock::Rehearsal;

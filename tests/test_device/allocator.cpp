@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/allocator.h"
+#include "tests/test_device/allocator.h"
 
 #include <cstring>
 #include <map>
@@ -8,10 +8,10 @@
 
 #include <sys/mman.h>
 
-#include "teson/engine/test_device/counters.h"
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/streams.h"
-#include "teson/engine/test_device/test_device.h"
+#include "tests/test_device/counters.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/streams.h"
+#include "tests/test_device/test_device.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/counters.h"
+#include "tests/test_device/counters.h"
 
 #include <cstdio>
 #include <filesystem>
@@ -11,8 +11,8 @@
 #include <fmt/ranges.h>
 #include <unistd.h>
 
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/test_device.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/test_device.h"
 
 namespace teson::test_device {
 namespace {

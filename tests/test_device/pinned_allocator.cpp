@@ -1,12 +1,12 @@
-#include "teson/engine/test_device/pinned_allocator.h"
+#include "tests/test_device/pinned_allocator.h"
 
 #include <cstring>
 #include <map>
 
 #include <c10/core/impl/alloc_cpu.h>
 
-#include "teson/engine/test_device/counters.h"
-#include "teson/engine/test_device/process_state.h"
+#include "tests/test_device/counters.h"
+#include "tests/test_device/process_state.h"
 
 namespace teson::test_device {
 namespace {

@@ -4,7 +4,7 @@
 
 #include <c10/core/CachingDeviceAllocator.h>
 
-#include "teson/engine/test_device/race_detector.h"
+#include "tests/test_device/race_detector.h"
 
 namespace teson::test_device {
 

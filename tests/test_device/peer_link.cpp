@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/peer_link.h"
+#include "tests/test_device/peer_link.h"
 
 #include <limits>
 

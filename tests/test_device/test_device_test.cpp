@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/test_device.h"
+#include "tests/test_device/test_device.h"
 
 #include <cmath>
 #include <csignal>

@@ -1,13 +1,13 @@
-#include "teson/engine/test_device/communicator.h"
+#include "tests/test_device/communicator.h"
 
 #include <algorithm>
 #include <chrono>
 #include <span>
 #include <utility>
 
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/counters.h"
-#include "teson/engine/test_device/process_state.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/counters.h"
+#include "tests/test_device/process_state.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/local_socket.h"
+#include "tests/test_device/local_socket.h"
 
 #include <algorithm>
 #include <cerrno>
@@ -9,7 +9,7 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-#include "teson/engine/test_device/process_state.h"
+#include "tests/test_device/process_state.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/streams.h"
 
 #include <algorithm>
 #include <array>
@@ -8,10 +8,10 @@
 
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/race_detector.h"
-#include "teson/engine/test_device/scopes.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/race_detector.h"
+#include "tests/test_device/scopes.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/race_detector.h"
+#include "tests/test_device/race_detector.h"
 
 #include <algorithm>
 #include <map>

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/test_device.h"
+#include "tests/test_device/test_device.h"
 
 #include <mutex>
 
@@ -6,11 +6,11 @@
 #include <ATen/Context.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
 
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/operators.h"
-#include "teson/engine/test_device/pinned_allocator.h"
-#include "teson/engine/test_device/scopes.h"
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/operators.h"
+#include "tests/test_device/pinned_allocator.h"
+#include "tests/test_device/scopes.h"
+#include "tests/test_device/streams.h"
 
 namespace teson::test_device {
 namespace {

@@ -16,12 +16,12 @@
 #include <unistd.h>
 
 #include "teson/cuda/nccl_api.h"
-#include "teson/engine/test_device/communicator.h"
-#include "teson/engine/test_device/counters.h"
-#include "teson/engine/test_device/faults.h"
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/scopes.h"
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/communicator.h"
+#include "tests/test_device/counters.h"
+#include "tests/test_device/faults.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/scopes.h"
+#include "tests/test_device/streams.h"
 
 namespace teson::test_device {
 namespace {

@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
-#include "teson/engine/test_device/bootstrap.h"
-#include "teson/engine/test_device/peer_link.h"
-#include "teson/engine/test_device/race_detector.h"
+#include "tests/test_device/bootstrap.h"
+#include "tests/test_device/peer_link.h"
+#include "tests/test_device/race_detector.h"
 
 namespace teson::test_device {
 

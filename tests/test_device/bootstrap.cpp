@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/bootstrap.h"
+#include "tests/test_device/bootstrap.h"
 
 #include <set>
 #include <utility>

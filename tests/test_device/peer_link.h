@@ -8,7 +8,7 @@
 
 #include <poll.h>
 
-#include "teson/engine/test_device/local_socket.h"
+#include "tests/test_device/local_socket.h"
 
 namespace teson::test_device {
 

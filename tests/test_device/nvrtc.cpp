@@ -16,7 +16,7 @@
 #include <sys/file.h>
 #include <unistd.h>
 
-#include "teson/engine/test_device/process_state.h"
+#include "tests/test_device/process_state.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/scopes.h"
+#include "tests/test_device/scopes.h"
 
 #include <algorithm>
 #include <atomic>

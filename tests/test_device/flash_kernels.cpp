@@ -16,7 +16,7 @@
 #include <ATen/ops/ones.h>
 #include <torch/library.h>
 
-#include "teson/engine/test_device/process_state.h"
+#include "tests/test_device/process_state.h"
 
 namespace teson::engine {
 namespace {

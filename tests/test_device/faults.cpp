@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/faults.h"
+#include "tests/test_device/faults.h"
 
 #include <algorithm>
 #include <atomic>
@@ -15,7 +15,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
-#include "teson/engine/test_device/process_state.h"
+#include "tests/test_device/process_state.h"
 
 namespace teson::test_device {
 namespace {

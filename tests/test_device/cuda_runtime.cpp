@@ -9,8 +9,8 @@
 #include <c10/core/Event.h>
 
 #include "teson/cuda/runtime.h"
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/streams.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/host_aliases.h"
+#include "tests/test_device/host_aliases.h"
 
 #include <cstring>
 #include <utility>
@@ -6,8 +6,8 @@
 #include <ATen/EmptyTensor.h>
 #include <c10/core/CPUAllocator.h>
 
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/streams.h"
 
 namespace teson::test_device {
 namespace {

@@ -1,4 +1,7 @@
 # The device plugin that tests use in place of a GPU (test_device.h). It links none of our libraries: its host program has them.
+if(NOT TESON_WITH_TORCH)
+  return()
+endif()
 file(GLOB sources CONFIGURE_DEPENDS *.cpp)
 list(FILTER sources EXCLUDE REGEX "_test\\.cpp$")
 add_library(teson_test_device SHARED ${sources})

@@ -1,4 +1,4 @@
-#include "teson/engine/test_device/operators.h"
+#include "tests/test_device/operators.h"
 
 #include <cmath>
 #include <memory>
@@ -10,11 +10,11 @@
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <c10/core/DeviceGuard.h>
 
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/host_aliases.h"
-#include "teson/engine/test_device/pinned_allocator.h"
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/host_aliases.h"
+#include "tests/test_device/pinned_allocator.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/streams.h"
 
 namespace teson::test_device {
 namespace {

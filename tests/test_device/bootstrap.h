@@ -4,7 +4,7 @@
 #include <string>
 #include <vector>
 
-#include "teson/engine/test_device/peer_link.h"
+#include "tests/test_device/peer_link.h"
 
 namespace teson::test_device {
 

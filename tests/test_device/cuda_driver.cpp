@@ -14,10 +14,10 @@
 #include <c10/util/Exception.h>
 #include <dlfcn.h>
 
-#include "teson/engine/test_device/allocator.h"
-#include "teson/engine/test_device/counters.h"
-#include "teson/engine/test_device/process_state.h"
-#include "teson/engine/test_device/streams.h"
+#include "tests/test_device/allocator.h"
+#include "tests/test_device/counters.h"
+#include "tests/test_device/process_state.h"
+#include "tests/test_device/streams.h"
 
 namespace teson::test_device {
 namespace {

@@ -426,6 +426,19 @@ def test_an_error_over_the_runs_own_files_is_explained(case):
     assert "folder is in use" in text and "a restart runs the script again" in text, text
 
 
+def test_a_duration_that_the_trainer_measures_is_no_edit(case):
+    (case.folder / "a.py").write_text("""import os, tiny_trainer
+trainer = tiny_trainer.make(max_steps=4, save_strategy="no")
+trainer.evaluate(trainer.train_dataset[:4])
+trainer.model_preparation_time += os.getpid()
+trainer.train()
+""")
+    env = {"PYTHONPATH": str(SCRIPTS)}
+    launch(case, "run", ["a.py"], options=["--steps=2"], env=env)
+    text = launch(case, "run", ["a.py"], env=env).text()
+    assert "resumed from step 2" in text and "has changed from" not in text, text
+
+
 def test_edited_settings_are_named_and_applied_or_refused(case):
     def edit(**settings):
         settings["lr_scheduler_type"] = "constant"

@@ -364,6 +364,9 @@ POSITION_TABLES = frozenset("transformers.models transformers_modules".split())
 # check (a *trial* in step/side_effects.py).
 TRL_SUMS = "_metrics _stored_metrics _logs _total_train_tokens _current_train_step_time".split()
 
+# A library keeps a measured duration under these names, so another value is no edit by the user.
+DURATIONS = frozenset(["model_preparation_time"])
+
 # A resume may change these arguments of a Trainer without --accept-changes. The arguments set the
 # length of the training, the frequency of reports, or the use of the host's resources.
 FREE_SETTINGS = """max_steps num_train_epochs num_epochs logging_steps eval_steps save_steps

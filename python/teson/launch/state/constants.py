@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from teson.launch.compat import DURATIONS
+
 from .census import Census, Place
 from .stamps import is_clock
 from .values import digest
@@ -22,7 +24,7 @@ class Constants:
         for holder in pending:
             pending += (each for each in holder.children.values() if not each.is_dormant)
             for key, value in holder.members().items():
-                if type(value) in (int, float):
+                if type(value) in (int, float) and key not in DURATIONS:
                     found[holder.name(key)] = holder, key
         return found
 

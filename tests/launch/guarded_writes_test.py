@@ -11,7 +11,9 @@ from launching import SCRIPTS, launch
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
 SCRIPT = SCRIPTS / "guarded_writes.py"
-STEPS = {"repeated": range(1, 9), "alone": range(1, 9), "leaving": range(1, 9), "final": [9]}
+IN_LOOP = ["repeated", "alone", "leaving", "stored", "yielding"]
+LAST_STEP = 4
+STEPS = dict.fromkeys(IN_LOOP, range(1, LAST_STEP + 1)) | {"final": [LAST_STEP + 1]}
 
 
 def step_and_writer(path):
@@ -24,12 +26,12 @@ def step_and_writer(path):
         assert pids == pids[:1] * (9 + pids[0] % 97), path
         return step, pids[0]
     if path.suffix == ".pt":
-        step, pid, pids, _ = torch.load(path, weights_only=False)
+        step, pid, data, _ = torch.load(path, weights_only=False)
     else:
         with path.open("rb") as file:
-            step, pid, pids, _ = pickle.load(file)
+            step, pid, data, _ = pickle.load(file)
             assert not file.read(), path
-    assert pids == [pid] * (50000 + pid % 97), path
+    assert data == bytes([pid % 251]) * (100000 + pid % 97), path
     return step, pid
 
 
@@ -40,9 +42,11 @@ def pairs_in(path):
 def run_and_check(case, replicas, deaths, inject=()):
     """One replica must outlive all kills, since a restart from a checkpoint appends lines again."""
     needs("safetensors")
+    command = [SCRIPT, LAST_STEP, *deaths]
     sets = [f"cluster.min_replicas={replicas}"]
-    run = launch(case, "run", [SCRIPT, *deaths], replicas=replicas, sets=sets, inject=inject)
+    run = launch(case, "run", command, replicas=replicas, sets=sets, inject=inject)
     assert len(run.summary()["failures"]) == len(deaths) + len(inject), run.text()
+    assert "may be damaged" not in run.text(), run.text()
     leaders = pairs_in(case.folder / "leaders")
     for kind, steps in STEPS.items():
         folder = case.folder / kind
@@ -64,11 +68,16 @@ def run_and_check(case, replicas, deaths, inject=()):
 
 
 def test_a_successor_completes_or_takes_back_the_files_of_a_dead_main_process(case):
-    deaths = ["2:repeated/torch", "5:alone/torch", "8:alone/pickle"]
+    deaths = ["1:repeated/torch", "2:alone/torch", "4:alone/pickle"]
     text = run_and_check(case, 4, deaths).text()
-    assert "alone/5.pt', so that file is missing" in text, text
+    assert "alone/2.pt', so that file is missing" in text, text
     assert "alone/last.pickle', so that file has its earlier contents" in text, text
     assert text.count("the main process died while it wrote") == 2, text
+
+
+def test_an_exception_in_a_write_leaves_no_half_file(case):
+    deaths = ["2:stored/pickle/raise", "3:alone/pickle/raise", "5:final/torch/raise"]
+    run_and_check(case, 4, deaths)
 
 
 @pytest.mark.parametrize("seed", sweeps.sample(range(200), 3))
@@ -77,11 +86,40 @@ def test_guarded_writes_with_kills(case, seed):
     kind = choice.choice(list(STEPS))
     step = choice.choice(STEPS[kind])
     deaths = [f"{step}:{kind}/{choice.choice(['torch', 'pickle'])}"]
+    if step > 1 and choice.random() < 0.3:  # An exception in the first step ends the run.
+        deaths[0] += "/raise"
     phase = choice.choice(["compute", "reduce", "vote", "apply"])
     # A replica that has died before may be absent from the step of its kill.
-    kill_step = choice.randint(1, min(step, 8))
+    kill_step = choice.randint(1, min(step, LAST_STEP))
     kill = f"kill:replica={choice.randrange(3)},step={kill_step},phase={phase}"
     run_and_check(case, 3, deaths, [kill])
+
+
+def test_writes_that_reach_the_real_files_on_every_worker_are_named(case):
+    needs("pyarrow")
+    (case.folder / "a.py").write_text("""import os, pyarrow.parquet as pq, pyarrow, torch, teson
+rank = int(os.environ.get("RANK", 0))
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+name = "last.pt" if rank == 0 else None
+os.makedirs("out", exist_ok=True)
+for step in job.steps(range(2)):
+    job.accumulate(lambda x: (weight * x).backward(), [1, 2])
+    torch.save(step, f"out/own-{os.getpid()}.pt")
+    leader = job.once(os.getpid)
+    if rank == 0:
+        pq.write_table(pyarrow.table({"pid": [os.getpid()]}), "out/table.parquet")
+        os.system("echo text >out/native.txt")
+        print(last := step)
+if name:
+    torch.save(last, name)
+job.once(int)
+assert pq.read_table("out/table.parquet")["pid"].to_pylist() == [leader]
+""")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=["cluster.min_replicas=2"]).text()
+    assert "last.pt' at a.py:16, so that file may be damaged. The guard at a.py:5 is" in text, text
+    assert "out/native.txt' during a guarded block that all workers run" in text, text
+    assert text.count("may be damaged") == 2, text
 
 
 def test_a_guarded_change_of_sharded_weights_is_refused_with_its_place(case):

@@ -134,7 +134,7 @@ class Worker:
 
     def __init__(self, module, run_dir):
         self.warnings = []
-        self.writer = module.Writer(str(run_dir), self.warnings.append)
+        self.writer = module.Writer(str(run_dir), self.warnings.append, has_peers=True)
         self.timing = module.Timing
 
     def following(self, timing="TOGETHER"):
@@ -229,6 +229,34 @@ def test_only_the_files_that_were_open_at_a_death_are_taken_back(workers, size):
     assert Path("out/weights").read_bytes() == b"w" * size
     assert sorted(os.listdir()) == ["collected.txt", "complete.txt", "log.txt", "out"]
     assert len(follower.warnings) == 2
+
+
+def test_a_file_that_is_saved_in_an_exceptions_handler_is_not_taken_back(workers):
+    main, follower = workers
+    with pytest.raises(KeyError), main.leading():
+        try:
+            with open("out/weights", "w") as file:
+                file.write({}["missing"])
+        except KeyError:
+            Path("emergency.txt").write_text("complete")
+            raise
+    follower.run_round(leads=True)
+    assert Path("out/weights").read_text() == "trained"
+    assert Path("emergency.txt").read_text() == "complete"
+
+
+def test_only_the_files_of_native_code_are_named(workers):
+    main, _ = workers
+    with main.leading():
+        for block in BLOCKS[:4]:
+            start_afresh(Path(block.__name__).absolute())
+            block("main")
+    assert not main.warnings
+    with main.leading():
+        os.mkdir("new")
+        subprocess.run("echo >a; echo >new/b; echo >c; rm c", shell=True, check=True)
+        os.rename("new", "renamed")
+    assert [Path(each.split("'")[1]).name for each in main.warnings] == ["a", "b"]
 
 
 def test_a_log_that_stays_open_gets_the_lines_of_each_leader(workers):

@@ -27,3 +27,5 @@ class Unsupported(Refusal):
 
 class ProcessRole:
     """Marks a rank or main-process flag. Copies are plain values, and a restore skips the value."""
+
+    is_state = False  # A flag that also depends on other values is saved and restored as a bool.

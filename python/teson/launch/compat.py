@@ -47,6 +47,7 @@ PYTHON = Dependency(
 BZ2 = PYTHON._replace(names={"bz2": "_builtin_open="})  # A Python may be built without it.
 OLD_PATHLIB = "_normal_accessor"  # Python 3.11 has dropped this object.
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
+PYARROW = Dependency("pyarrow", "27", {"pyarrow.parquet:ParquetWriter": "__init__="})
 TORCH = Dependency(
     "torch",
     "2.7 to 2.16",

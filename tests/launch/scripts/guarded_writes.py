@@ -1,6 +1,9 @@
 """Writes files under guards of every kind. Each file names its step and the process that wrote it.
 
-The arguments are the steps in which the main process dies, as in `3:repeated/pickle`.
+    guarded_writes.py STEPS DEATH...
+
+A death names a place in a file at which the main process dies, as in `3:repeated/pickle`. With
+`3:repeated/pickle/raise` it raises an exception there.
 """
 
 import os
@@ -14,7 +17,9 @@ import torch
 
 import teson
 
-is_main = int(os.environ.get("RANK", 0)) == 0
+rank = int(os.environ.get("RANK", 0))
+is_main = rank == 0
+is_stored = rank in (0, -1)
 job = teson.join()
 net = torch.nn.Linear(8, 8)
 sgd = torch.optim.SGD(net.parameters(), 0.01)
@@ -29,15 +34,18 @@ def note_leader():
 
 
 class Fuse:
-    """Kills the main process while it is pickled, and so in the middle of a file."""
+    """Ends the main process while it is pickled, and so in the middle of a file."""
 
     def __init__(self, place):
         self.death = f"{step}:{place}"
 
     def __reduce__(self):
         mark = self.death.replace("/", "-")
-        if os.getpid() == leader and self.death in sys.argv and not os.path.exists(mark):
+        deaths = {self.death, f"{self.death}/raise"}.intersection(sys.argv)
+        if os.getpid() == leader and deaths and not os.path.exists(mark):
             os.mknod(mark)
+            if self.death not in deaths:
+                raise OSError("the disk has failed")
             os.kill(os.getpid(), signal.SIGKILL)
         return int, ()
 
@@ -45,7 +53,7 @@ class Fuse:
 def record(place):
     """Its length depends on the process, so that two writers would tear a file."""
     pid = os.getpid()
-    return [step, pid, [pid] * (50000 + pid % 97), Fuse(place)]
+    return [step, pid, bytes([pid % 251]) * (100000 + pid % 97), Fuse(place)]
 
 
 def save(kind):
@@ -72,7 +80,13 @@ def write(kind):
         print(step, os.getpid(), file=file)
 
 
-for step in job.steps(range(1, 9)):  # noqa: B007
+def save_and_yield():
+    if is_main:
+        write("yielding")
+        yield
+
+
+for step in job.steps(range(1, int(sys.argv[1]) + 1)):
     job.accumulate(lambda x: net(x).square().mean().backward(), list(torch.ones(4, 8)))
     sgd.step()
     sgd.zero_grad()
@@ -80,7 +94,7 @@ for step in job.steps(range(1, 9)):  # noqa: B007
     if is_main:
         ema.update_parameters(net)
         save("repeated")
-    job.once(note_leader)
+    leader = job.once(note_leader)
     if is_main:
         save("alone")
     leader = job.once(note_leader)
@@ -88,9 +102,15 @@ for step in job.steps(range(1, 9)):  # noqa: B007
         if is_main:
             write("leaving")
             break
+    leader = job.once(note_leader)
+    is_due = is_stored and step > 0
+    if is_due:
+        write("stored")
+    leader = job.once(note_leader)
+    list(save_and_yield())
     job.once(note_leader)
 
-step = 9
+step = int(sys.argv[1]) + 1
 leader = job.once(note_leader)
 if is_main:
     ema.eval()

@@ -30,6 +30,7 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         "urllib3": lambda _: URLLIB3.wrap("urllib3.response:HTTPResponse._decode")(note_response),
         "numpy": adapter("numpy.adapt"),
         "numpy.random": lambda module: module.seed(seed & 0xFFFFFFFF),
+        "pyarrow.parquet": adapter("parquet.adapt"),
         "torch": adapter("torch.adapt", seed, is_sharded),
         "torch._dynamo": adapter("dynamo.adapt", is_sharded),
         "transformers.trainer": adapter("transformers.subclassing.adapt"),

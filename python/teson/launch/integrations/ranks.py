@@ -10,7 +10,7 @@ from typing import Any
 from teson.launch import Unsupported
 from teson.launch.compat import COLLECTIVES, DISTRIBUTED, Dependency, Original
 from teson.launch.main_process import turns
-from teson.launch.main_process.guards import IsMain, Rank, RankText, plain
+from teson.launch.main_process.guards import IsMain, Rank, RankText, StoredFlag, plain
 from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
 
 from . import trackers
@@ -82,7 +82,7 @@ def adapt_yaml() -> None:
     """Lets PyYAML write IsMain, Rank and RankText as the plain values that they stand for."""
     module = sys.modules["yaml.representer"]
     for representer in (module.SafeRepresenter, module.Representer):
-        for cls in (IsMain, Rank, RankText):
+        for cls in (IsMain, StoredFlag, Rank, RankText):
             representer.add_representer(cls, lambda self, each: self.represent_data(plain(each)))
 
 

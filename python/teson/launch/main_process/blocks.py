@@ -51,6 +51,7 @@ class GuardedBlock(NamedTuple):
     calls: tuple[str, ...] = ()  # the names that the block or its callees call
     tests: frozenset[int] = frozenset()  # the lines of its `if` conditions
     unknown: frozenset[int] = frozenset()  # the lines with calls that may be meant to run once
+    flags: tuple[ast.expr, ...] = ()  # the variables and attributes that may get a plain bool
 
 
 class _Syntax(NamedTuple):
@@ -73,12 +74,15 @@ def find_block(frame: FrameType, kept: Collection[object] = ()) -> tuple[FrameTy
     The search goes outwards from `frame`, past comprehensions and functions that only return the
     test's result. `kept` are the objects that are registered with `job.keep`."""
     with tolerating_errors(f"the guard at {location(frame)}", "it is true on every worker"):
+        is_returned = False
         while frame.f_back:
             code = frame.f_code
             is_inner = code.co_name.startswith("<") and code.co_name not in ("<module>", "<lambda>")
-            found = None if is_inner else _read_statement(code.co_filename, frame.f_lineno)
+            place = code.co_filename, frame.f_lineno
+            found = None if is_inner else _read_statement(*place, is_returned)
             if found:
                 return frame, _classify(found, frame, kept) if isinstance(found, _Syntax) else found
+            is_returned |= not is_inner
             frame = frame.f_back
     return frame, GuardedBlock(Kind.EVERYWHERE)
 
@@ -116,8 +120,12 @@ def _classify(syntax: _Syntax, frame: FrameType, kept: Collection[object]) -> Gu
 
 
 @functools.cache
-def _read_statement(file: str, line: int) -> _Syntax | GuardedBlock | None:
-    """Returns the block that the statement at `line` guards, or None for a `return` statement."""
+def _read_statement(
+    file: str, line: int, is_returned: bool = False
+) -> _Syntax | GuardedBlock | None:
+    """Returns the block that the statement at `line` guards, or None for a `return` statement.
+
+    `is_returned` says that the test is in the `return` statement of a function that it calls."""
     tree = syntax_of(file)
     # Find the statement: an `if` whose test has the line, or else the innermost one.
     path: list[Any] = [tree, *(node for node in ast.walk(tree) if line in _lines(node))]
@@ -128,7 +136,11 @@ def _read_statement(file: str, line: int) -> _Syntax | GuardedBlock | None:
         return None
     is_logical = isinstance(value, (ast.BoolOp, ast.Compare, ast.UnaryOp))
     if not tests and not isinstance(statement, ast.Expr):
-        return GuardedBlock(Kind.EVERYWHERE, reason="it is stored as a plain bool" * is_logical)
+        reason = "it is stored as a plain bool" * is_logical
+        if isinstance(statement, (ast.Assign, ast.AnnAssign)) and (is_logical or is_returned):
+            flags = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
+            return GuardedBlock(Kind.EVERYWHERE, _lines(statement), reason, flags=tuple(flags))
+        return GuardedBlock(Kind.EVERYWHERE, reason=reason)
     only_call = None if tests or is_logical else value
     if not (tests or is_logical or _called(value)):
         return GuardedBlock(Kind.EVERYWHERE)
@@ -142,7 +154,7 @@ def _read_statement(file: str, line: int) -> _Syntax | GuardedBlock | None:
     last: Any = (loops[-1] if loops else scope).body[-1] if jumps else statement
     lines = range(statement.lineno, last.end_lineno + 1)
     if any(node.lineno in lines for node in nodes_in(scope, *_YIELDS)):
-        return GuardedBlock(Kind.EVERYWHERE, reason="it yields")
+        return GuardedBlock(Kind.EVERYWHERE, lines, "it yields")
     return _analyse(statement, lines, scope, tree)._replace(only_call=only_call)
 
 

@@ -52,6 +52,12 @@ def everywhere(runner: StepRunner) -> AbstractContextManager[None] | None:
     return own.following(_timing(runner, others_wait=False))
 
 
+def expect_unguarded_writes(guard: str) -> None:
+    """The guard at this place is true on every worker, also for code outside its block."""
+    if writer.current:
+        writer.current.expect_unguarded_writes(guard)
+
+
 def _writer_for(runner: StepRunner) -> writer.Writer | None:
     """Returns None while the worker sets itself up: before training, or on its way to a saved step.
 

@@ -7,6 +7,7 @@ only until the guard's block ends.
 
 from __future__ import annotations
 
+import ast
 import copy
 import functools
 import operator
@@ -75,6 +76,26 @@ class IsMain(_Lazy):
 
     def __repr__(self) -> str:
         return repr(bool(self))
+
+
+class StoredFlag(IsMain):
+    """Replaces a plain bool that was computed from a guard, as in `is_main = rank in (0, -1)`.
+
+    Nothing tells the value on other ranks, so all workers take the main process's branch. Only the
+    main process writes there."""
+
+    is_state = True
+
+    def __bool__(self) -> bool:
+        frame = caller()
+        if process.is_main_thread() and not is_adapted(frame):
+            runner = turns.runner_if_any()
+            if runner and not runner.is_in_item:
+                _enter_everywhere(*find_block(frame), runner)
+        return bool(self.real)
+
+    def __repr__(self) -> str:
+        return repr(bool(self.real))
 
 
 def _compares_rank_with_zero(frame: FrameType) -> bool:
@@ -191,8 +212,8 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     if needs_all or block.kind == Kind.EVERYWHERE:
         if block.reason:
             _explain(frame, block.reason, location(frame))
-        if runner and block.lines:
-            _enter_everywhere(frame, block, runner)
+        files.expect_unguarded_writes(location(frame))
+        _enter_everywhere(frame, block, runner)
         return True
     if block.kind == Kind.BARRIER:
         if _between_barriers:
@@ -210,16 +231,46 @@ def _explain(frame: FrameType, reason: str, place: str, text: str = _TRUE_EVERYW
         print(f"teson: the guard at {place} {text.format(reason)}")
 
 
-def _enter_everywhere(frame: FrameType, block: GuardedBlock, runner: StepRunner) -> None:
+def _enter_everywhere(frame: FrameType, block: GuardedBlock, runner: StepRunner | None) -> None:
     """Enters a block that all workers run as if it had no guard, except that one worker writes."""
-    if not (role := files.everywhere(runner)):
+    role = files.everywhere(runner) if runner and block.lines else None
+    if not (role or block.flags) or is_adapted(frame):
         return
     stack = ExitStack()
-    stack.enter_context(role)
-    # A block that begins to train is the script itself from then on.
-    stack.callback(setattr, runner, "share_guarded_block", runner.share_guarded_block)
-    runner.share_guarded_block = stack.close
+    if block.flags:
+        stack.callback(_replace_flags, frame, block.flags)
+    if runner and role:
+        stack.enter_context(role)
+    if runner:
+        share_outer = runner.share_guarded_block
+
+        def share() -> None:
+            """A block that begins to train is the script itself from then on."""
+            stack.close()
+            share_outer()
+
+        stack.callback(setattr, runner, "share_guarded_block", share_outer)
+        runner.share_guarded_block = share
     _close_after(frame, block, stack, on_line=lambda: None)
+
+
+def _replace_flags(frame: FrameType, targets: tuple[ast.expr, ...]) -> None:
+    """Puts a StoredFlag into each target that has got a plain bool.
+
+    The caller is the frame's trace function, which may change local variables."""
+    own = frame.f_locals
+    for target in targets:
+        if isinstance(target, ast.Name):
+            name = target.id
+            variables = own if name in own else frame.f_globals
+        elif isinstance(target, ast.Attribute) and isinstance(target.value, ast.Name):
+            name = target.attr
+            owner = own.get(target.value.id, frame.f_globals.get(target.value.id))
+            variables = getattr(owner, "__dict__", {})
+        else:
+            continue
+        if type(variables.get(name)) is bool:
+            variables[name] = StoredFlag(variables[name])
 
 
 def _enter(
@@ -231,7 +282,8 @@ def _enter(
     others_wait = has_effects and not turns.is_in_loop(runner)
     place = location(frame)
     stack = ExitStack()
-    is_main = stack.enter_context(turns.turn(per_host, waits=has_effects, guard=place))
+    part = stack.enter_context(turns.turn(per_host, waits=has_effects, guard=place))
+    is_main = part != turns.Turn.OTHER
     # A folder's name may contain the time, so each worker creates its own folders.
     for call in () if is_main or has_joined else block.folders:
         with suppress(Exception):
@@ -254,6 +306,7 @@ def _enter(
 
     def share() -> None:
         on_change("it trains")
+        files.expect_unguarded_writes(place)
         stack.close()
         if runner:  # An enclosing block ends too.
             runner.share_guarded_block()
@@ -265,7 +318,9 @@ def _enter(
             _explain(frame, block.reason, place)
 
     watch = None
-    if is_repeated:
+    if part == turns.Turn.AFTER_ERROR:
+        stack.enter_context(turns.after_error(runner))
+    elif is_repeated:
         on_line()
         stack.enter_context(files.repeated(runner, is_main, others_wait))
     elif runner and is_main:

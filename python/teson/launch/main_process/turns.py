@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import enum
 import socket
 import sys
 import traceback
@@ -12,12 +13,27 @@ from typing import TYPE_CHECKING, Any, Callable
 
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, location
+from teson.launch.runtime.one_writer import writer
+from teson.launch.runtime.one_writer.diversion import Timing
 
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
     from teson.launch.step.sharding import ParameterSharding
 
 _visits = collections.Counter[object]()
+
+
+class Turn(enum.Enum):
+    """A worker's part in a block for the main process."""
+
+    MAIN = enum.auto()
+    OTHER = enum.auto()
+    # The block has raised an exception on the main process, and may do the same on this worker.
+    AFTER_ERROR = enum.auto()
+
+    @staticmethod
+    def of(is_main: bool) -> Turn:
+        return Turn.MAIN if is_main else Turn.OTHER
 
 
 def runner_if_any() -> StepRunner | None:
@@ -72,8 +88,8 @@ def barrier() -> None:
 
 
 @contextmanager
-def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -> Iterator[bool]:
-    """Yields whether this worker is to run the block, in which the job's calls stay local.
+def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -> Iterator[Turn]:
+    """Yields this worker's part in a block, in which the job's calls stay local.
 
     With `waits`, the other workers wait for the block's end, except within the job's loops. If
     `per_host` is set too, and the workers have not joined yet, one worker of each host runs it.
@@ -89,12 +105,13 @@ def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -
     with ExitStack() as stack:
         if runner and runner.sharding and waits:
             stack.callback(wait_for_shards, runner.sharding)
-        is_main = stack.enter_context(_choice(runner, key, waits))
+        part = stack.enter_context(_choice(runner, key, waits))
+        is_main = part != Turn.OTHER
         if runner:
             stack.enter_context(runner.in_guarded_block(is_main, guard))
         output = process.worker().output
         with output.aside() if is_main else output.item(is_audit=True):
-            yield is_main
+            yield part
 
 
 def on_main(function: Callable[..., Any], /, *arguments: object, **keywords: object) -> Any:
@@ -104,9 +121,21 @@ def on_main(function: Callable[..., Any], /, *arguments: object, **keywords: obj
         if runner and runner.defers_to_leader:
             return None
         return function(*arguments, **keywords)
-    with turn() as is_main:
-        is_main &= not process.worker().replayed_step
-        return function(*arguments, **keywords) if is_main else None
+    with turn() as part:
+        if part == Turn.OTHER or process.worker().replayed_step:
+            return None
+        with after_error(runner) if part == Turn.AFTER_ERROR else nullcontext():
+            return function(*arguments, **keywords)
+
+
+@contextmanager
+def after_error(runner: StepRunner | None) -> Iterator[None]:
+    """Surrounds a block on a worker whose turn is AFTER_ERROR.
+
+    The worker's files land only if the error ends the main process, and this worker then leads."""
+    assert runner and writer.current  # The workers have joined, and this is no replay.
+    with runner.workers.without_appends(), writer.current.following(Timing.TOGETHER):
+        yield
 
 
 def is_in_loop(runner: StepRunner | None) -> bool:
@@ -123,37 +152,42 @@ def leads(runner: StepRunner) -> bool:
     return runner.workers.leads if runner.workers.has_leader else process.worker().is_first_worker
 
 
-def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[bool]:
-    """Returns a context that yields whether this worker is the main process.
+def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractContextManager[Turn]:
+    """Returns a context that yields this worker's part.
 
     Before the workers join, the main process is the first to arrive. Later it is the leader."""
     is_first = process.worker().is_first_worker
     if not runner or not runner.script.has_joined:
-        return notes.first(key) if waits else nullcontext(is_first)
+        return _on_first(key) if waits else nullcontext(Turn.of(is_first))
     if not runner.is_live or process.worker().replayed_step:
         # This worker only repeats a part of the script that the run has been through.
-        return nullcontext(False)
+        return nullcontext(Turn.OTHER)
     if not waits or is_in_loop(runner):
-        return nullcontext(leads(runner))
+        return nullcontext(Turn.of(leads(runner)))
     return _on_leader(runner)
 
 
 @contextmanager
-def _on_leader(runner: StepRunner) -> Iterator[bool]:
-    """Yields True on the leader, and False on the other workers once the leader has left the block.
+def _on_first(key: object) -> Iterator[Turn]:
+    with notes.first(key) as is_first:
+        yield Turn.of(is_first)
+
+
+@contextmanager
+def _on_leader(runner: StepRunner) -> Iterator[Turn]:
+    """Yields at once on the leader, and on the other workers once the leader has left the block.
 
     The other workers wait in a broadcast that the leader enters after the block. If the leader
-    dies, its successor broadcasts "pending", and runs the block itself. If the block raises an
-    exception, every other worker runs the block too."""
+    dies, its successor broadcasts "pending", and runs the block itself."""
     outcome = runner.broadcast("pending")
     while outcome == "pending" and not runner.workers.leads:
         outcome = runner.broadcast("pending")
     if outcome != "pending":
-        yield outcome == "raised"
+        yield Turn.AFTER_ERROR if outcome == "raised" else Turn.OTHER
         return
     outcome = "raised"
     try:
-        yield True
+        yield Turn.MAIN
         outcome = "done"
     finally:
         runner.broadcast(outcome)

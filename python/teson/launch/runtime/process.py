@@ -75,6 +75,10 @@ class Process:
         self.is_first_worker = self.is_first_try and replica.value == self.shard == 0
         self.output.move_on(0, 0, leads=self.is_first_worker)
 
+    @property
+    def has_peers(self) -> bool:
+        return bool(self.settings["cluster.replicas"] * self.settings["cluster.shards"] > 1)
+
     def warn(self, text: str) -> None:
         """Shows a warning that no other worker has."""
         with self.output.aside():

@@ -9,6 +9,7 @@ must never run code.
 from __future__ import annotations
 
 import collections
+import copy
 import dataclasses
 import functools
 import inspect
@@ -22,7 +23,7 @@ from typing import Any, Callable
 import numpy
 import torch
 
-from teson.launch import compat
+from teson.launch import ProcessRole, compat
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import secrets
@@ -152,6 +153,8 @@ class Packer:
                 return "environment", None, name, list(map(self._pack, parts)), cls is bytes
         if cls in ATOMS:
             return value
+        if issubclass(cls, ProcessRole) and cls.is_state:
+            return copy.copy(value)
         if value is MISSING:
             return "missing", None
         if cls is torch.device:

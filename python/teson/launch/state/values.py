@@ -122,7 +122,8 @@ def as_data(value: object) -> Any:
 def restore(target: Any, saved: Any) -> Any:
     """Returns the `saved` value, and reuses the containers of `target` where their types match."""
     if isinstance(target, ProcessRole):
-        return target
+        cls: Any = type(target)
+        return cls(saved) if target.is_state and type(saved) is bool else target
     if isinstance(target, dict) and isinstance(saved, dict):
         for key in target.keys() - saved.keys():
             del target[key]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
@@ -45,17 +46,19 @@ class UnfinishedWrites:
         buffer = getattr(stream, "buffer", stream)
         raw = getattr(buffer, "raw", buffer)
         pid = os.getpid()
+        handled = id(sys.exc_info()[1])  # A script may well save in an exception's handler.
 
         def close() -> None:
             vars(raw).pop("close", None)
             raw.close()
-            if os.getpid() == pid:
+            is_cut_short = id(sys.exc_info()[1]) not in (handled, id(None))
+            if os.getpid() == pid and not is_cut_short:
                 self.end(note)
 
         vars(raw)["close"] = close
 
     def end_all(self) -> None:
-        """Lets all files stand. One that is still open at the end of its block is a log."""
+        """Lets all files stand: open logs, and writes whose exception the script has survived."""
         for note in list(self._running):
             self.end(note)
 

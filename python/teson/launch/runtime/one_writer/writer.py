@@ -27,7 +27,9 @@ from .. import mappings, repeats
 from ..interception import intercepting
 from .diversion import Diversion, Timing
 from .overlay import OMITTED, Overlay, is_omitted, lineage
+from .undiverted import UndivertedWrites
 from .unfinished import UnfinishedWrites
+from .unguarded import UnguardedWrites
 from .unshared import UnsharedPaths
 
 # Eight followers then fill at most a quarter of the temporary folder with one file each.
@@ -37,12 +39,16 @@ _FREE_SPACE_SHARE_MAX = 1 / 32
 class Writer:
     """One worker's role as a writer of files."""
 
-    def __init__(self, run_dir: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, run_dir: str, warn: Callable[[str], None], has_peers: bool) -> None:
         self._warn = warn
+        self._has_peers = has_peers
         self._unshared = UnsharedPaths(run_dir)
         self._diversion = Diversion(self._unshared)
         self._unfinished = UnfinishedWrites(run_dir)
+        self._unguarded = UnguardedWrites(run_dir, warn)
+        self._undiverted = UndivertedWrites(self._unshared, warn)
         self.is_in_block = False
+        self._is_in_round = False
         self._leads = False
         self._notes_writes = False  # whether the next leader could take back the running write
         # A *stretch* is the time between two rounds. `_position` has the number of earlier rounds,
@@ -59,11 +65,18 @@ class Writer:
     def leading(self, timing: Timing, is_repeated: bool) -> Iterator[None]:
         """Surrounds a block on the main process. `is_repeated`: the other workers run it too."""
         with self._outermost() as stack:
-            if stack and timing == Timing.TOGETHER:
-                if is_repeated:
-                    stack.callback(self._report_finished)
-                stack.enter_context(self._noting_writes())
-            yield
+            if stack and is_repeated and self._has_peers:
+                stack.enter_context(self._undiverted.watching())
+            is_unawaited = stack and timing == Timing.TOGETHER
+            with self._noting_writes() if is_unawaited else nullcontext():
+                yield
+            if is_unawaited and is_repeated:  # After an exception, the files may be incomplete.
+                self._report_finished()
+
+    def expect_unguarded_writes(self, guard: str) -> None:
+        """The guard at this place is true on every worker, and may decide on later writes."""
+        if self._has_peers:
+            self._unguarded.guard = guard
 
     @contextmanager
     def following(self, timing: Timing) -> Iterator[None]:
@@ -103,7 +116,11 @@ class Writer:
         was_on = self._diversion.is_on
         if was_on:
             self._divert(False)
+        self._unfinished.end_all()
+        self._is_in_round = True
         yield
+        self._is_in_round = False
+        self._unguarded.forget()
         self.drop()
         self._position = (rounds, 0)
         self._has_written = False
@@ -111,14 +128,13 @@ class Writer:
             self._divert(True)
 
     def set_leads(self, leads: bool) -> None:
-        """Takes the news of who leads. A new leader completes its predecessor's files."""
+        """Takes the news of who leads. A new leader completes its predecessor's files.
+
+        Raises OSError if it cannot, as the script's own write would."""
         is_new = leads and not self._leads
         self._leads = leads
         if is_new:
-            try:
-                self._take_over()
-            except OSError as error:
-                self._warn(f"could not complete the files of the last main process: {error}")
+            self._take_over()
 
     @muted()
     def _take_over(self) -> None:
@@ -169,10 +185,18 @@ class Writer:
         self._arrays[id(array)] = array
 
     def _note(self, event: file_events.FileEvent) -> None:
+        """Is told of each change to a real file."""
+        self._has_written |= self._notes_writes
+        self._undiverted.note(event)
+        is_unguarded = not (self.is_in_block or self._is_in_round)
+        if is_unguarded and event.change == file_events.Change.WRITE:
+            self._unguarded.note(event.path, rounds=self._position[0])
+        self._make_dropped_folder(event)
+
+    def _make_dropped_folder(self, event: file_events.FileEvent) -> None:
         """Makes a folder that a block has made only privately, once a real file is to go there.
 
         Such a folder has a name of this worker's own, for example with the time."""
-        self._has_written |= self._notes_writes
         folder = os.path.dirname(event.path)
         if folder in self._dropped_folders and event.change != file_events.Change.REMOVE:
             self._dropped_folders.difference_update(lineage(folder))
@@ -198,7 +222,7 @@ class Writer:
                 yield
         finally:
             self._notes_writes = False
-            self._unfinished.end_all()
+        self._unfinished.end_all()
 
     def _path_to_note(self, file: object) -> str | None:
         if not (self._notes_writes and self._leads) or is_muted():
@@ -217,6 +241,14 @@ class Writer:
         with muted():
             return self._diversion.shared_path(file) is not None
 
+    @muted()
+    def private_file(self, file: object) -> str:
+        """Returns where native code is to write anew a file that this worker `diverts`."""
+        path = self._diversion.shared_path(file)
+        assert path
+        self._diversion.overlay.remove(path)
+        return self._diversion.overlay.place_for(path)
+
     def write_privately(self, file: FilePath, write: Callable[[Any], None], size: int) -> None:
         """Lets native code `write` about `size` bytes to a file that this worker `diverts`."""
         overlay = self._diversion.overlay
@@ -226,8 +258,7 @@ class Writer:
             is_there = overlay.locate(path) == path and os.path.isfile(path)
             if is_there and self._diversion.timing == Timing.AFTER_MAIN:
                 return
-            overlay.remove(path)
-            copy = overlay.place_for(path)
+            copy = self.private_file(file)
             if size <= shutil.disk_usage(os.path.dirname(copy)).free * _FREE_SPACE_SHARE_MAX:
                 write(copy)
                 return
@@ -242,11 +273,9 @@ class Writer:
         """Surrounds native code that writes a real file."""
         path = self._path_to_note(file)
         note = self._unfinished.begin(path, is_truncated=True) if path else None
-        try:
-            yield
-        finally:
-            if note:
-                self._unfinished.end(note)
+        yield
+        if note:
+            self._unfinished.end(note)
 
     def file_to_read(self, file: Any) -> Any:
         """Returns the path at which native code finds this worker's version of `file`."""

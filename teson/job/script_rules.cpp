@@ -30,7 +30,7 @@ std::vector<ConfigProblem> check_torchrun_keys(const Config& config) {
       continue;
     out.push_back(
         {{key.name},
-         "`teson torchrun` does not support this key; leave it out (docs/guides/torchrun.md "
+         "`teson torchrun` does not support this key; leave it out (docs/reference/torchrun.md "
          "lists those that apply)"});
   }
   return out;
@@ -68,7 +68,7 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
       continue;
     out.push_back({{key.name},
                    "`teson launch` does not support this key; leave it out "
-                   "(docs/guides/launch.md lists those that apply to a script)"});
+                   "(docs/reference/features.md lists those that apply to a script)"});
   }
   const std::vector<std::string>& command = config.script.command;
   if (command.size() == 1 && command.front() == "-m")

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
 
 TRAPS = SCRIPTS / "trainer_traps.py"
 USED = "; from a snapshot"
-GIVES_WAY = "gives way to the script's own checkpoint: "
+FALLS_BACK = "falls back to the script's own checkpoint: "
 
 
 def snapshots(run):
@@ -44,7 +44,7 @@ def is_as_under_torchrun(case, trap, *texts, **variables):
     assert weights(text) == weights(plain), text
     assert re.search("result: .*]", text)[0] == re.search("result: .*]", plain)[0]
     assert not list(run.folder.glob("snapshots/*"))
-    assert "/snapshots/" not in re.sub(f"{GIVES_WAY}.*", "", text), "each one is announced"
+    assert "/snapshots/" not in re.sub(f"{FALLS_BACK}.*", "", text), "each one is announced"
     return run
 
 
@@ -64,12 +64,12 @@ def test_a_callback_that_saves_rules_snapshots_out(case):
 
 
 def test_a_script_that_reads_its_older_checkpoint_gets_all_of_it(case):
-    texts = [GIVES_WAY + "the script also reads", "from step 29"]
+    texts = [FALLS_BACK + "the script also reads", "from step 29"]
     is_as_under_torchrun(case, "hidden_average", *texts, KILL_AFTER=33)
 
 
 def test_a_snapshot_that_changes_the_order_of_the_data_gives_way(case):
-    texts = [GIVES_WAY + "a resume from one changes the data", "from step 20"]
+    texts = [FALLS_BACK + "a resume from one changes the data", "from step 20"]
     is_as_under_torchrun(case, "shuffle", *texts, KILL_AFTER=25)
 
 
@@ -96,7 +96,7 @@ def test_a_snapshot_does_not_undo_what_torchtitan_has_saved_without_us(case):
     torchrun(case, *script, **variables)
     saved = {each: each.stat().st_mtime_ns for each in case.folder.glob("out/checkpoint/*/*")}
     again = start(case, "--snapshots=0", *script, **variables)
-    again.wait_text(GIVES_WAY + "the job has saved a later step")
+    again.wait_text(FALLS_BACK + "the job has saved a later step")
     again.wait()
     assert saved and all(each.stat().st_mtime_ns == when for each, when in saved.items())
 
@@ -142,7 +142,7 @@ def test_an_unfit_snapshot_gives_way(case, name):
     # Without any checkpoint, the script starts over as it would under torchrun.
     check = "warn" if name == "taken_back" else "stop"
     variables = {"KILL_AFTER": 33, "SABOTAGE": sabotage, "PET_RESUME_CHECK": check}
-    is_as_under_torchrun(case, "best", GIVES_WAY, text, **variables)
+    is_as_under_torchrun(case, "best", FALLS_BACK, text, **variables)
 
 
 @pytest.mark.cold
@@ -208,7 +208,7 @@ def test_random_kills_repeat_few_steps_and_change_nothing(case, name):
         wait_until(lambda n=kill: run.text().count(MATCHES) == n, 120, run.text)
     hold.unlink()
     text = expect(run, 0, USED).text()
-    assert "differs" not in text and GIVES_WAY not in text, text
+    assert "differs" not in text and FALLS_BACK not in text, text
     steps = [each["step"] for each in run.lines("metrics.jsonl")]
     repeated = [before - after + 1 for before, after in zip(steps, steps[1:]) if after <= before]
     print("repeated steps:", repeated)

@@ -23,7 +23,7 @@ def assert_pythons_result(case, *words, **variables):
 @pytest.mark.parametrize("words, step", [("two", 15), ("two saved", 15), ("stamped", 10)])
 def test_the_right_checkpoint_is_found(case, words, step):
     run = expect(start(case, STAGES, *words.split(), KILL=1), 0, f"from step {step} ({MATCHES}")
-    assert "passed over" not in run.text()
+    assert "did not load its newer checkpoint" not in run.text()
     assert_pythons_result(case, *words.split())
 
 

@@ -84,4 +84,4 @@ def test_one_rank_with_other_shards_makes_all_fall_back(case):
     listing["checksums"][f"{folder.name}/rank-1.pt"] = zlib.crc32(other.read_bytes())
     file.write_text(json.dumps(listing))
     text = job.finish(rf"resumed from step 10 \({MATCHES}")
-    assert re.search("gives way to the script's own checkpoint: .* but rank 1 stored", text), text
+    assert re.search("falls back to the script's own checkpoint: .* but rank 1 stored", text), text

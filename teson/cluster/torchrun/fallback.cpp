@@ -135,7 +135,8 @@ bool Fallback::reject(const Choice& choice) {
 void Fallback::give_up(job::RunEnd& end) {
   if (undone_.empty()) return;
   if (!refusal_.empty()) end.reason = refusal_;
-  job_.journal.warning("that has not helped, so the files of the last save are back in place");
+  job_.journal.warning(
+      "the earlier files did not help either, so the files of the last save are back in place");
   for (const std::string& label : std::exchange(undone_, {}))
     restore_.push_back(label + "-undone");
 }

@@ -127,7 +127,9 @@ Landing Locator::locate() const {
   Landing landing = by_saving_rank();
   // The script may have changed its state just before it saved, which the other ranks then missed.
   if (is_comparable && landing.kind == wrong_state)
-    return {doubtful, *step, "the ranks that saved have that state, but some other rank has not"};
+    return {doubtful, *step,
+            "the ranks that wrote the checkpoint have loaded it, but another rank has a different "
+            "state"};
   return landing;
 }
 
@@ -213,7 +215,8 @@ Landing Locator::from_the_start() const {
     return print.step - 1 == presumed_ && print.before == loaded_ && has_its_data;
   });
   if (saved_ != nullptr && begins_next_stage)
-    return {doubtful, presumed_, "presumably; the next stage began with the initial state"};
+    return {doubtful, presumed_,
+            "presumably; the weights are the initial ones, as when a script begins its next model"};
   if (saved_ != nullptr) return {starts_over, 0, started_over(*saved_)};
   return {.kind = doubtful,
           .text = "no complete checkpoint was seen",
@@ -278,7 +281,8 @@ Landing locate_torchft(const History& history, std::int64_t counted, const Sampl
   const bool is_exact = comparison && comparison->distance == 0;
   // A group that has been healed, and has then lost its peers, is at a step without a save.
   if (!is_exact && counted > 0 && !compare_at(history, samples, counted))
-    return {unchecked, counted, "by torchft's count; the state is not checked"};
+    return {unchecked, counted,
+            "not checked: torchft reports this step, but no checkpoint of it was seen"};
   if (comparison && comparison->has_weights) return group_landing(*step, *comparison);
   if (saved == nullptr) return {doubtful, 0, "no complete checkpoint was seen"};
   if (comparison) return {starts_over, 0, started_over(*saved)};

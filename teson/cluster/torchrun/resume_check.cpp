@@ -54,7 +54,7 @@ Landing ResumeCheck::locate_after(std::int64_t count,
   const Save* const saved = history_.newest_complete_save(Save::Content::state);
   if (!landing.is_wrong() && !expects_older_ && saved != nullptr && saved->step > landing.step) {
     landing.kind = Landing::Kind::doubtful;
-    landing.text += fmt::format("; the script passed over '{}', which it saved after step {}",
+    landing.text += fmt::format("; the script did not load its newer checkpoint '{}', of step {}",
                                 saved->name, saved->step);
   }
   return landing;

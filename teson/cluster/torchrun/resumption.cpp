@@ -79,7 +79,7 @@ Sequel Resumption::check(const Save* save, bool is_strict) {
   // The other groups have left torchft's quorum, for example to export the result, and so could not
   // heal this group.
   if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step)
-    return {.restart = "it is behind a group that still runs"};
+    return {.restart = "torchft did not heal it, so it is behind a group that still runs"};
   if (history_.notes.is_completed == true && landing.step == 0) {
     announce_same_run(
         ". That run has completed, and the script would start over, so it is stopped");
@@ -121,7 +121,8 @@ Sequel Resumption::on_end_without_steps(bool has_failed) {
   const bool was_only_a_try =
       !history_.steps.empty() && !history_.may_have_saved() && history_.notes.is_completed != true;
   if (was_only_a_try && !choice_.words.empty() && fallback_.on_wrong_state(choice_))
-    return {.restart = "it has found no work left"};
+    return {.restart =
+                "--resume gave the script a finished checkpoint, which may be another run's"};
   if (has_failed) return {};
   fallback_.on_accepted(/*keeps_files=*/false);
   if (history_.steps.empty()) return {};

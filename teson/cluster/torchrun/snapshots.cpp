@@ -265,7 +265,8 @@ void Snapshots::give_up(const std::string& why) {
 void Snapshots::give_way(const std::string& why) {
   if (notes_.snapshot.path.empty()) return;
   run_.journal.warning(
-      fmt::format("the snapshot of step {} gives way to the script's own checkpoint: {}",
+      fmt::format("the snapshot of step {} is dropped, so the job falls back to the script's own "
+                  "checkpoint: {}",
                   notes_.snapshot.step, why));
   drop();
 }

@@ -88,7 +88,8 @@ class Witness:
         arithmetic, expected = json.loads(of_shards(json.dumps(self._read()))[0])
         if not any("the gradient" in each for each in expected):
             self.warnings.append(
-                f"the checkpoint of step {step} has no witness, so this resume is not checked"
+                f"the run has no record of the step after the checkpoint of step {step}, "
+                "so this resume is not checked"
             )
             return
         self._seen = []

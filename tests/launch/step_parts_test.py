@@ -121,3 +121,29 @@ def test_a_forward_that_the_script_sets_within_an_item_stays(torch, item, monkey
     with item:
         torch.nn.Linear.forward = doubling
     assert torch.nn.Linear.forward is doubling
+
+
+def test_results_that_are_decoded_together_equal_what_was_sent(launch_module, torch, monkeypatch):
+    values = launch_module("state.values")
+
+    def result(number):
+        tensors = [torch.tensor(number / 3), torch.full((2, 3), number, dtype=torch.bfloat16)]
+        numbers = {"count": -number << 40, number: (-0.0, number / 7), "same": {True, None}}
+        return tensors, numbers, [], b"text"
+
+    alike = list(map(result, range(9)))
+    # The results of each group have one length.
+    others = [["abcde"[n], n] for n in range(5)] + [(n % 2 == 0, 1.0, None) for n in range(5)]
+    others += [{"a": n if n % 2 else float(n), "b": 0} for n in range(5)]
+    others += [[torch.zeros(0), range(n)] for n in range(5)]
+    sent = [*alike[:4], *others, *alike[4:]]
+    results = [values.ValueWriter(each, "a value").to_bytes() for each in sent]
+    alone = []
+    decode = values.from_bytes
+    monkeypatch.setattr(values, "from_bytes", lambda *given: alone.append(0) or decode(*given))
+    found = values.all_from_bytes(results, torch.device("cpu"))
+    assert repr(found) == repr(sent) and len(alone) == len(others)
+
+    found[0][0][0].add_(1)
+    found[0][2].append(1)
+    assert repr(found[1]) == repr(sent[1]) and found[1][0][0].untyped_storage().nbytes() == 4

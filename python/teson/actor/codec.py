@@ -17,6 +17,7 @@ import dataclasses
 import datetime
 import enum
 import functools
+import itertools
 import pathlib
 import struct
 import sys
@@ -196,6 +197,59 @@ def _read(data: memoryview, at: int) -> tuple[Any, int]:
     if builder in _ARRAY_BUILDERS:
         return _ARRAY_BUILDERS[builder](data[at : at + word], *arguments), at + word
     return _BUILDERS[builder](*arguments), at
+
+
+class NotAlike(Exception):
+    """Messages differ in more than their numbers."""
+
+
+class Columns:
+    """Decodes many messages of one length that differ only in their numbers, field by field.
+
+    A field then costs one pass of native code over all messages, and no call for each message."""
+
+    def __init__(self, messages: list[bytes], build: Callable[[Any], list[Any]]) -> None:
+        """`build` gets a value that all messages have as an `x`, and returns each message's."""
+        self._first = memoryview(messages[0])
+        self._count = len(messages)
+        self._rows = bytearray().join(messages)  # Numbers are cleared once they have been read.
+        self._build = build
+
+    def decode(self) -> list[Any]:
+        """Returns the messages' values, or raises NotAlike. The first message must be valid."""
+        values, size = self._read(0)
+        if self._rows != self._rows[:size] * self._count:
+            raise NotAlike
+        return values
+
+    def _read(self, start: int) -> tuple[list[Any], int]:
+        tag, word = _unpack(self._first, start)
+        at = start + _HEAD_BYTES
+        if tag in (b"i", b"f"):
+            return self._take_numbers(start + len(tag), "q" if tag == b"i" else "d"), at
+        if tag not in _COLLECTION_OF and tag != b"d":
+            value, at = _read(self._first, start)
+            return self._build(value) if tag == b"x" else [value] * self._count, at
+
+        columns = []
+        for _ in range(2 * word if tag == b"d" else word):
+            column, at = self._read(at)
+            columns.append(column)
+        if not columns:
+            empty = _COLLECTION_OF.get(tag, dict)
+            return [empty() for _ in range(self._count)], at
+        if tag == b"d":
+            return list(map(dict, map(zip, zip(*columns[::2]), zip(*columns[1::2])))), at
+        return list(map(_COLLECTION_OF[tag], zip(*columns))), at
+
+    def _take_numbers(self, at: int, code: str) -> list[Any]:
+        size = len(self._first)
+        width = struct.calcsize(f"<{code}")
+        rows = struct.iter_unpack(f"<{at}x{code}{size - at - width}x", self._rows)
+        numbers = list(itertools.chain.from_iterable(rows))
+        for place in range(at, at + width):
+            self._rows[place::size] = bytes(self._count)
+        return numbers
 
 
 def _dataclass(name: str, fields: dict[str, object], others: dict[str, object]) -> object:

@@ -9,11 +9,13 @@ Large tensors are thus copied straight from and to their own memory. A sharded s
 from __future__ import annotations
 
 import collections
+import contextlib
 import copy
 import ctypes
 import dataclasses
 import functools
 import itertools
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Callable
 
@@ -35,6 +37,8 @@ MODEL_PARTS = torch.nn.Module, torch.Tensor
 _LENGTH_BYTES = 8
 _PINNED_BYTES_MAX = 1 << 20
 _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
+_ALIKE_MIN = 4  # Fewer results are decoded faster one by one.
+_ALIKE_BYTES_MAX = 1 << 16
 SAMPLED_ABOVE = 1024  # entries of a container
 _SAMPLE = 32
 _STAMPED_ELEMENTS = 1 << 14
@@ -342,9 +346,7 @@ class ValueReader:
         if self.has_other_owners and wanted is not None and (slot.shape or owner is not None):
             owner = wanted
         if self._group is None or owner is None:
-            # CUDA has read pageable memory when the call returns.
-            is_queued = device.type == "cuda" and like.nbytes < _SMALL_BYTES
-            return self._values(slices, like, 0).to(device, non_blocking=is_queued)
+            return _to_device(self._values(slices, like, 0), device)
         owners = tuple(each % self._group.size for each in ranks_of(owner))
         count = len(owners)
         rows = (slot.shape or (1,))[0]
@@ -386,6 +388,12 @@ class ValueReader:
         return tensor
 
 
+def _to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+    # CUDA has read pageable memory when the call returns.
+    is_queued = device.type == "cuda" and tensor.nbytes < _SMALL_BYTES
+    return tensor.to(device, non_blocking=is_queued)
+
+
 def from_bytes(data: bytes, device: torch.device) -> Any:
     """Reverses `ValueWriter.to_bytes`. Tensors that were not on the CPU go to `device`."""
     start = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
@@ -395,6 +403,43 @@ def from_bytes(data: bytes, device: torch.device) -> Any:
 
     unpacked = ValueReader(read, [len(data)], device)
     return unpacked.load(unpacked.skeleton)
+
+
+def all_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
+    """Works like `from_bytes` on each of a round's results, in a fraction of the time.
+
+    Most results differ only in their numbers, and so are decoded together. The tensors at one place
+    of these results go to the device as one array."""
+    groups = collections.defaultdict(list)
+    for index, each in enumerate(results):
+        groups[len(each), each[:_LENGTH_BYTES]].append(index)
+    values: dict[int, Any] = {}
+    for (size, _), indices in groups.items():
+        if len(indices) >= _ALIKE_MIN and size <= _ALIKE_BYTES_MAX:
+            with contextlib.suppress(codec.NotAlike):
+                values.update(
+                    zip(indices, _alike_from_bytes([results[i] for i in indices], device))
+                )
+    return [values[i] if i in values else from_bytes(x, device) for i, x in enumerate(results)]
+
+
+def _alike_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
+    start = _LENGTH_BYTES + int.from_bytes(results[0][:_LENGTH_BYTES], "little")
+
+    def tensors_of(slot: object) -> list[torch.Tensor]:
+        if not isinstance(slot, TensorSlot) or not isinstance(slot.offset, int):
+            raise codec.NotAlike
+        begin = start + slot.offset
+        end = begin + math.prod(slot.shape) * slot.dtype.itemsize
+        if slot.owner is not None or not start <= begin < end <= len(results[0]):
+            raise codec.NotAlike
+        data = bytearray().join([each[begin:end] for each in results])
+        array = torch.frombuffer(data, dtype=slot.dtype).view(len(results), *slot.shape)
+        if slot.on_device:
+            array = _to_device(array, device)
+        return list(torch.unbind_copy(array))  # Views would share memory and a version counter.
+
+    return codec.Columns([each[_LENGTH_BYTES:start] for each in results], tensors_of).decode()
 
 
 @functools.cache

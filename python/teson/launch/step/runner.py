@@ -20,7 +20,7 @@ from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.isolation import ItemIsolation, no_changes
 from teson.launch.state.registry import StateRegistry, UncomparedState
-from teson.launch.state.values import ValueWriter, digest, from_bytes
+from teson.launch.state.values import ValueWriter, all_from_bytes, digest, from_bytes
 
 from .expert_routing import layers_for
 from .position import took_another_path
@@ -196,7 +196,7 @@ class StepRunner:
 
         compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
         serialized = self.script.run(Round(kind, claims, items, compute, is_continued=first > 0))
-        values, by_item = zip(*(from_bytes(each, self.workers.device) for each in serialized))
+        values, by_item = zip(*all_from_bytes(serialized, self.workers.device))
         effects.finish(list(by_item), None if self.script.position.target else observe)
         isolation.merge(list(by_item))
         self.script.surroundings.release()

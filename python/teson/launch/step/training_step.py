@@ -24,9 +24,9 @@ from teson.launch.state.isolation import Changes, ItemIsolation
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import (
     ValueWriter,
+    all_from_bytes,
     change_marker,
     digest,
-    from_bytes,
     is_data,
     on_host,
 )
@@ -166,7 +166,7 @@ class TrainingStep:
 
     def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
         """Takes the summed gradient and the results of all items, wherever they were computed."""
-        decoded = (from_bytes(result, self._workers.device) for result in results)
+        decoded = all_from_bytes(results, self._workers.device)
         self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
         self._total = total
         # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
@@ -212,7 +212,7 @@ class TrainingStep:
         # The biases change only now, since an audit repeats items after the sum.
         self._experts.balance()
         # A fast-forwarding worker gets only the results, and no call of `take_gradient`.
-        return self._values or [from_bytes(each, self._workers.device)[0] for each in results]
+        return self._values or [each[0] for each in all_from_bytes(results, self._workers.device)]
 
 
 def _watch(item: object) -> Callable[[], bool]:

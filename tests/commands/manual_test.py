@@ -6,21 +6,13 @@ import os
 import re
 
 import pytest
-from harness import SOURCE, TESON
+from harness import SOURCE
 from interpreter import needs, needs_python, needs_transformers
-from operating import shell
+from operating import enter_checkout, shell
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
 # Installation has tests of its own; here the programs are built already.
 BUILDING = ("pip install", "python3 -m venv", "make ", "cmake ", "tools/setup", "export PATH")
-
-
-def enter_checkout(case):
-    shell(case, "mkdir build configs")
-    (case.folder / "build/release").symlink_to(TESON.absolute().parents[1])
-    (case.folder / "examples").symlink_to(SOURCE / "examples")
-    for config in SOURCE.glob("configs/*.toml"):
-        (case.folder / "configs" / config.name).write_bytes(config.read_bytes())
 
 
 def follow(case, page, section=None):
@@ -101,6 +93,7 @@ def test_the_tutorial_on_own_models_works(case):
     follow(case, "docs/guides/own_model.md")
     assert summary(case, "mine")["failures_total"] == 1
     assert summary(case, "cpp")["status"] == "completed"
+    assert "route:  hooks" in follow(case, "docs/guides/hooks.md")
 
 
 @pytest.mark.soak

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 import sys
 
 import pytest
@@ -18,15 +19,13 @@ GUIDE = (SOURCE / "docs/guides/jobs.md").read_text()
 
 @pytest.fixture(autouse=True)
 def files(case):
-    blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", GUIDE, re.DOTALL)
-    assert len(blocks) == GUIDE.count("```python")
-    for name, text in blocks:
-        (case.folder / name).write_text(text)
+    for example in (SOURCE / "examples/python/jobs").glob("*.py"):
+        shutil.copy(example, case.folder)
 
 
 def run(programs, command):
-    """Runs a command that the guide shows, or else one of its programs."""
-    assert f"\n    {command}\n" in GUIDE or f"\n# {command.removeprefix('python ')}\n" in GUIDE
+    """Runs a command that the guide shows, or else one of the examples that it names."""
+    assert f"\n    {command}\n" in GUIDE or f"/jobs/{command.removeprefix('python ')})" in GUIDE
     program, *words = shlex.split(command)
     return programs.run_command({"python": sys.executable, "teson": TESON}[program], *words)
 
@@ -45,7 +44,7 @@ def test_the_recipes_for_slurm(case):
             run(programs, "python -m teson.job kill")
             wait_for_an_empty_queue()
 
-            assert "[['n1'], ['n2']]" in run(programs, "python groups.py")
+            assert "[['n1'], ['n2']]" in run(programs, "python several.py")
             wait_for_an_empty_queue()
 
             run(programs, "python submit.py")

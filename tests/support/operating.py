@@ -10,7 +10,7 @@ import subprocess
 import pytest
 from borrowed import look_at
 from chain import events
-from harness import HANG_SECONDS, LENIENT, TESON, wait_until
+from harness import HANG_SECONDS, LENIENT, SOURCE, TESON, wait_until
 from interpreter import PACKAGE, PYTHON
 
 RECORD = ["--on-event", "cat >>alerts"]
@@ -124,6 +124,15 @@ def doctor(case, folder, *prefix, program=TESON, env=None):
     )
     assert done.returncode == ("PROBLEM" in done.stdout), done
     return done.stdout
+
+
+def enter_checkout(case):
+    """Gives the case's folder the examples, the configurations and the build of a clone."""
+    shell(case, "mkdir build configs")
+    (case.folder / "build/release").symlink_to(TESON.absolute().parents[1])
+    (case.folder / "examples").symlink_to(SOURCE / "examples")
+    for config in SOURCE.glob("configs/*.toml"):
+        (case.folder / "configs" / config.name).write_bytes(config.read_bytes())
 
 
 def shell(case, command, script=None, status=0):

@@ -49,7 +49,7 @@ struct TesonRound {
 };
 
 struct TesonStanding {
-  std::int64_t step;
+  std::int64_t step, empty_steps;
   std::uint64_t incarnation;
   bool leads, follows, rehearses;
 };
@@ -261,8 +261,9 @@ TESON_EXPORT void teson_script_note(const char* text) {
 
 TESON_EXPORT void teson_script_standing(TesonStanding* standing) {
   worker::ScriptRank& rank = script().rank;
-  *standing = {rank.step(), rank.rounds().incarnation(), rank.rounds().leads(),
-               rank.rounds().is_following(), rank.rounds().stopped().has_value()};
+  *standing = {
+      rank.step(),           rank.empty_steps(),           rank.rounds().incarnation(),
+      rank.rounds().leads(), rank.rounds().is_following(), rank.rounds().stopped().has_value()};
 }
 
 TESON_EXPORT void teson_script_answer(const char* bytes, std::size_t size) {

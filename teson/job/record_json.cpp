@@ -87,6 +87,8 @@ std::string to_json(const StepRecord& record) {
   json["replicas"] = record.replicas;
   json["epoch"] = record.epoch;
   json["skipped"] = record.skipped;
+  if (record.is_empty) json["empty"] = true;
+  if (record.waiting_seconds > 0) json["waiting_seconds"] = record.waiting_seconds;
   if (record.batch > 0 && record.batch != record.step) json["batch"] = record.batch;
   for (const StepMetric& metric : step_metrics) {
     if (metric.is_optional && metric.is_in(record))
@@ -152,6 +154,8 @@ Result<StepRecord> parse_step_record(std::string_view line) {
   record.replicas = fields.whole<int>("replicas");
   record.epoch = fields.whole<std::uint64_t>("epoch");
   record.skipped = fields.flag("skipped");
+  record.is_empty = fields.is_set("empty") && fields.flag("empty");
+  if (fields.is_set("waiting_seconds")) record.waiting_seconds = fields.real("waiting_seconds");
   record.batch = fields.optional_whole<std::int64_t>("batch").value_or(0);
   if (fields.is_set("gradient_digest")) record.gradient_digest = fields.hash("gradient_digest");
   record.wall_ns = parse_iso_time(fields.optional_text("time")).value_or(0);

@@ -40,6 +40,10 @@ struct StepRecord {
   // relative to an even share.
   double router_aux_loss = NAN, expert_load_max = NAN, expert_load_min = NAN;
   std::int64_t wall_ns = 0;  ///< of its commit, as in EventRecord; 0 in runs of earlier releases
+  // Of a replicated actor.
+  /// It has no gradient: it was committed only to reach a boundary, or an item has failed.
+  bool is_empty = false;
+  double waiting_seconds = 0;  ///< for calls, since the step before; not part of `seconds`
 
   /// Unlike a step that merely has no loss, or one whose scaled gradient has overflowed.
   bool has_diverged() const { return !std::isfinite(loss) && !std::isfinite(gradient_norm); }

@@ -265,7 +265,9 @@ Result<RunFolder> RunFolder::open(const fs::path& dir, const Config& config,
            (entry == folder.paths_.config() && load_config(entry).has_value());
     // `teson prepare` may have been here first.
     const bool is_prepared = name_of(entry) == "data" && fs::exists(entry / "prepare.lock", code);
-    foreign = foreign || (!stays(folder.paths_, entry) && !is_prepared);
+    // So has a replicated actor's front.
+    const bool is_journal = name_of(entry) == "journal" && fs::exists(entry / "job_lock", code);
+    foreign = foreign || (!stays(folder.paths_, entry) && !is_prepared && !is_journal);
   }
   if (foreign && !ours) {
     return fail(

@@ -36,6 +36,7 @@ class ScriptRank {
   const train::Group& group() const { return process_.links->group(); }
   train::Rounds& rounds() { return *rounds_; }
   std::int64_t step() const { return replica_->state().step; }
+  std::int64_t empty_steps() const { return replica_->state().empty_steps; }
 
   /// For the controller's terminal. Threads: any.
   void print(const job::PrintedLine& line) const;

@@ -19,6 +19,7 @@ checkpoint::Meta meta_of(const job::Config& config, const TrainingState& state) 
   meta.counters = {{"tokens", state.tokens},
                    {"updates", state.updates},
                    {"skipped_in_a_row", state.skipped_in_a_row}};
+  if (state.empty_steps > 0) meta.counters["empty_steps"] = state.empty_steps;
   if (state.audited_step) meta.counters[checkpoint::audited_step_counter] = *state.audited_step;
   return meta;
 }
@@ -35,6 +36,7 @@ Result<void> read_counters(const checkpoint::Reader& checkpoint, TrainingState& 
   TESON_TRY(state.tokens, counter_of(checkpoint, "tokens"));
   TESON_TRY(state.updates, counter_of(checkpoint, "updates"));
   TESON_TRY(state.skipped_in_a_row, counter_of(checkpoint, "skipped_in_a_row"));
+  state.empty_steps = counter_of(checkpoint, "empty_steps").value_or(0);
   state.audited_step = checkpoint.audited_step();
   return {};
 }

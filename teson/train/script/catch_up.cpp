@@ -88,8 +88,8 @@ Result<void> CatchUp::log(const Values& values) {
     record.allocate(round.elements * sizeof(float));
     replica_.arrays().read(step_.sum(), {record.memory.get(), round.elements});
     logged.sample = step_.sample();
-    if (is_witness_due()) due_ = Due::state;
   }
+  if (round.is_committed() && is_witness_due()) due_ = Due::state;
   record.text = net::encode(logged);
   feed_.add(std::move(record), progress());
   return {};
@@ -124,6 +124,13 @@ Result<bool> CatchUp::serve(const RoundLog& rounds) {
   if (holders_.leads()) TESON_TRY_VOID(replica_.group().agree(feed_.admit(progress())));
   TESON_TRY_VOID(holders_.admit(std::move(link_)));
   return true;
+}
+
+bool CatchUp::wants_step() {
+  if (!link_ || due_ != Due::nothing) return true;
+  if (!holders_.leads()) return false;
+  const Feed::Lag lag = feed_.lag(replica_.state().step + 1);
+  return lag.is_level || lag.is_full;
 }
 
 Result<bool> CatchUp::should_admit() {
@@ -206,6 +213,7 @@ Result<Values> CatchUp::replay() {
     TESON_TRY(logged, net::decode<LoggedRound>(record.text));
   }
   TESON_TRY_VOID(expect_claims(round, logged.claims, replica_.state().step));
+  if (round.kind == Round::Kind::empty_step) counters() = record.head.counters;
   if (round.kind != Round::Kind::step) return std::move(logged.values);
   // The leader's pass also came before the step was counted, which an item may notice.
   GradientSample own;

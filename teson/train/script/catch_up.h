@@ -45,6 +45,8 @@ class CatchUp {
   /// A collective of the holders at that boundary and all later ones of the epoch. Returns whether
   /// they have admitted the learners.
   Result<bool> serve(const RoundLog& rounds);
+  /// While there are learners: whether another boundary would bring their admission closer.
+  bool wants_step();
   /// There are no learners any more.
   void close();
 

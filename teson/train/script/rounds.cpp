@@ -12,6 +12,9 @@
 namespace teson::train {
 namespace {
 
+/// A script whose steps follow each other faster than this needs no empty ones.
+constexpr Duration step_awaited = std::chrono::milliseconds(500);
+
 // Only the top of a loop can be saved. The last one covers a mistake in the code after the loop.
 bool is_checkpoint_due(const job::CheckpointSection& wanted, std::int64_t step,
                        const Round& round) {
@@ -86,21 +89,25 @@ Result<Values> Rounds::run(const Round& round) {
               std::ssize(round.items) <= replica_.config().batch.lanes);
   replica_.begin_round(round);
   if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); });
-  if (round.kind == Round::Kind::step) {
+  if (round.is_committed()) {
     step_.begin(catch_up_.is_witness_due());
     return in_any_epoch([this] { return step(); });
   }
+  const Instant began = now();
   ItemValues known;
-  return in_any_epoch([&]() -> Result<Values> {
+  auto result = in_any_epoch([&]() -> Result<Values> {
     TESON_TRY(auto values, map(known));
     if (!stopped_) TESON_TRY_VOID(catch_up_.log(values));
     return values;
   });
+  if (round.kind == Round::Kind::poll) step_.add_waiting(now() - began);
+  return result;
 }
 
 Result<Values> Rounds::replay() {
   TESON_TRY(auto values, catch_up_.replay());
-  log_.reset(replica_.round().kind == Round::Kind::step ? 0 : log_.passed() + 1);
+  log_.reset(replica_.round().is_committed() ? 0 : log_.passed() + 1);
+  if (replica_.round().is_committed()) stepped_at_ = now();
   return values;
 }
 
@@ -119,6 +126,9 @@ Result<Values> Rounds::map(ItemValues& known) {
     return logged->values;
   }
   TESON_TRY_VOID(expect_agreement(holders_, round, "", replica_.state().step));
+  // All holders have come this far. Before the first step, a worker that starts late would be a
+  // holder too, and would need the whole log.
+  if (stepped_at_) log_.reset(log_.passed());
   const auto gather = [this](const ItemValues& own) {
     return gather_items(replica_.group(), holders_.ranks(), own,
                         [this] { membership_.add_progress(); });
@@ -127,18 +137,31 @@ Result<Values> Rounds::map(ItemValues& known) {
   if (std::exchange(is_new_epoch_, false)) {
     TESON_TRY(all, gather(known));
   }
-  TESON_TRY(auto others, compute_items(all, known).and_then(gather));
+  TESON_TRY(auto own, compute_items(all, known));
+  const bool is_poll = round.kind == Round::Kind::poll;
+  if (is_poll && wants_step()) own[round.items.size()] = "step";
+  TESON_TRY(auto others, gather(own));
   all.merge(others);
-  TESON_TRY(auto values, in_order(std::move(all), round.items.size()));
+  if (is_poll) all.try_emplace(round.items.size());
+  TESON_TRY(auto values, in_order(std::move(all), round.items.size() + (is_poll ? 1 : 0)));
   log_.add({claims_digest(round), values});
   return values;
+}
+
+// The controller counts a session as running from its first step on.
+bool Rounds::wants_step() {
+  if (!stepped_at_ || options_.requests->stop) return true;
+  if (now() - *stepped_at_ < step_awaited) return false;
+  if (options_.requests->checkpoint && !step_.has_diverged()) return true;
+  if (holders_.has_learners()) return catch_up_.wants_step();
+  return options_.events.wants_to_leave && options_.events.wants_to_leave(holders_.epoch());
 }
 
 Result<ItemValues> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
   const Round& round = replica_.round();
   const comm::Communicator& replicas = holders_.ranks();
   std::vector<std::size_t> dealt;  // to this replica
-  int turn = round.kind == Round::Kind::once ? holders_.leader() : 0;
+  int turn = round.kind == Round::Kind::map ? 0 : holders_.leader();
   for (std::size_t index = 0; index < round.items.size(); ++index) {
     if (!done.contains(index) && turn++ % replicas.size() == replicas.rank())
       dealt.push_back(index);
@@ -172,6 +195,7 @@ Result<Values> Rounds::step() {
   if (stopped_) return values;
   TESON_TRY_VOID(catch_up_.log(values));
   log_.reset(0);
+  stepped_at_ = now();
   // What an earlier step has asked for is still due if no boundary has come since.
   outcome.stop |= (outcome_ && outcome_->stop) || outcome.step >= replica_.config().train.steps;
   outcome.checkpoint |= (outcome_ && outcome_->checkpoint) ||

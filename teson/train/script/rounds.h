@@ -56,6 +56,7 @@ class Rounds {
   Result<void> follow_at_boundary();
   Result<Values> map(ItemValues& known);
   Result<ItemValues> compute_items(const ItemValues& done, ItemValues& known);
+  bool wants_step();
   Result<Values> step();
   Result<void> at_boundary();
   Result<void> finish(const Round& round);
@@ -73,6 +74,7 @@ class Rounds {
   Checkpointer checkpointer_;
   std::optional<job::RunEnd> stopped_;
   bool has_taken_last_step_ = false;
+  std::optional<Instant> stepped_at_;         ///< of the latest step, taken or followed
   bool is_new_epoch_ = false;                 ///< no round has been computed in it yet
   std::optional<quorum::Outcome> outcome_;    ///< of a step that no boundary has followed yet
   std::optional<std::int64_t> committed_in_;  ///< the epoch whose votes have committed that step

@@ -32,6 +32,10 @@ struct Round {
     step,  ///< the items' gradients are summed, and the quorum commits the sum
     stop,  ///< no items: the job stops at a boundary
     end,   ///< no items: the script has ended
+    /// Like `once`, for a script that waits for work and may not come to a step. A second value is
+    /// not empty if the job needs a boundary, and the script then takes an empty step.
+    poll,
+    empty_step,  ///< the quorum commits a step without a gradient; its item is not computed
   };
   Kind kind = Kind::map;
   Claims claims;
@@ -40,6 +44,8 @@ struct Round {
   std::size_t elements = 0;  ///< of this rank's gradient; a positive multiple of flat_alignment
   std::int64_t steps_planned = 0;  ///< for the whole run; 0: not known
   bool is_last = false;            ///< as far as the script knows
+
+  bool is_committed() const { return kind == Kind::step || kind == Kind::empty_step; }
 };
 
 /// One computation of an item of the running round. The ranks of a replica compute theirs together.
@@ -62,6 +68,7 @@ struct StepMetrics {
   const double* routing = nullptr;  ///< as Totals::routing; valid until the next call of the script
   const std::size_t* experts = nullptr;  ///< their number in each layer
   std::size_t layers = 0;
+  bool is_empty = false;  ///< the script has dropped the gradient, since an item has failed
 };
 
 /// What Script::save has written, by rank of the replica. A learner gets only its own part.

@@ -1,6 +1,7 @@
 #include "teson/train/script/script_step.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 #include "teson/base/check.h"
@@ -54,6 +55,8 @@ Result<StepMetrics> ScriptStep::adopt_sum(const float* leaders, const Values& va
 
 void ScriptStep::begin(bool is_witness) {
   began_ = now();
+  is_empty_ = replica_.round().kind == Round::Kind::empty_step;
+  if (is_empty_) return;
   needs_sample_ = is_witness && replica_.config().cluster.audit_cost > 0;
   sample_.reset();
   const std::size_t elements = replica_.round().elements;
@@ -83,6 +86,12 @@ void ScriptStep::deal_waves() {
 Result<quorum::Outcome> ScriptStep::commit() {
   quorum::EpochRecord& epoch = holders_.epoch();
   const std::int64_t step = replica_.state().step + 1;
+  if (is_empty_) {
+    TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
+    values_ = {""};
+    ledger_ = {step, static_cast<std::uint64_t>(epoch.epoch), {}};
+    return vote(/*sum_digest=*/0, /*compute_time=*/{});
+  }
   deal_waves();
   if (std::exchange(are_lanes_overwritten_, false)) gradients_.clear();
   TESON_TRY_VOID(auditor_.audit_if_due(holders_.ranks(), epoch, /*is_last=*/false));
@@ -99,9 +108,14 @@ Result<quorum::Outcome> ScriptStep::commit() {
                                    [this] { membership_.add_progress(); }));
   TESON_TRY(values_, in_order(std::move(all), replica_.round().items.size()));
   ledger_ = ledger_of(waves);
+  return vote(reducer_->digest(), compute_time);
+}
+
+Result<quorum::Outcome> ScriptStep::vote(std::uint64_t sum_digest, Duration compute_time) {
+  quorum::EpochRecord& epoch = holders_.epoch();
   const auto& wants_to_leave = options_.events.wants_to_leave;
   return voter_.vote(holders_.ranks(), epoch,
-                     {.sum_digest = reducer_->digest(),
+                     {.sum_digest = sum_digest,
                       .ledger = ledger_,
                       .planned = {},  // the items were compared before
                       .stop = options_.requests->stop,
@@ -198,12 +212,18 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
   TrainingState& state = replica_.state();
   TESON_CHECK(outcome.step == state.step + 1, outcome.step, state.step);
   const Instant committed = now();
-  const double seconds = to_seconds(committed - committed_.value_or(began_));
+  const Duration waiting = committed_ ? waiting_ : Duration();
+  const double seconds = to_seconds(committed - committed_.value_or(began_) - waiting);
+  waiting_ = {};
   committed_ = committed;
   options_.inject(outcome.step, job::FaultPhase::apply);
-  TESON_TRY(const StepMetrics metrics, replica_.take_gradient(reducer_->sum(), values_));
+  StepMetrics metrics{.loss = NAN, .learning_rate = NAN, .is_empty = true};
+  if (!is_empty_) {
+    TESON_TRY(metrics, replica_.take_gradient(reducer_->sum(), values_));
+  }
   gradients_.clear();
   state.updates = ++state.step;
+  if (metrics.is_empty) ++state.empty_steps;
   state.chain = quorum::chain_next(state.chain, outcome);
   state.tokens += metrics.tokens;
   const quorum::EpochRecord& epoch = holders_.epoch();
@@ -217,10 +237,12 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
       .seconds = seconds,
       .replicas = static_cast<int>(epoch.members.size()),
       .epoch = static_cast<std::uint64_t>(epoch.epoch),
-      .gradient_digest = metrics.gradient_digest};
+      .gradient_digest = metrics.gradient_digest,
+      .is_empty = metrics.is_empty,
+      .waiting_seconds = to_seconds(waiting)};
   const std::span experts(metrics.experts, metrics.layers);
   record_routing(std::span(metrics.routing, routing_elements(experts)), experts, record);
-  has_diverged_ = record.has_diverged();
+  if (!record.is_empty) has_diverged_ = record.has_diverged();
   if (options_.events.committed) {
     options_.events.committed({options_.replica, committed, epoch.incarnation, record, ledger_,
                                voter_.memory_peaks(), replica_.round().steps_planned});
@@ -229,6 +251,7 @@ Result<Values> ScriptStep::apply(const quorum::Outcome& outcome) {
 }
 
 Result<void> ScriptStep::audit_if_due(bool is_last) {
+  if (is_empty_) return {};
   if (replica_.arrays().on_device() && !is_last && !voter_.is_audit_requested()) return {};
   return auditor_.audit_if_due(holders_.ranks(), holders_.epoch(), is_last);
 }

@@ -34,6 +34,8 @@ class ScriptStep {
   Result<void> begin_epoch();
   /// The replica has begun a round that is a step. If it `is_witness`, `commit` takes a sample.
   void begin(bool is_witness);
+  /// The script has waited for work, which is no part of the next step's time.
+  void add_waiting(Duration time) { waiting_ += time; }
   /// Whether the workers compare all their tensors in it.
   bool compares_whole() const { return replica_.state().step == 0 || voter_.follows_checkpoint(); }
   /// One attempt to commit it. Lanes that this rank has computed outlive the epoch.
@@ -42,7 +44,7 @@ class ScriptStep {
   Result<Values> apply(const quorum::Outcome& outcome);
   /// That gradient, until the next audit or step.
   const float* sum() const { return reducer_->sum(); }
-  bool has_diverged() const { return has_diverged_; }  ///< the step that was applied last
+  bool has_diverged() const { return has_diverged_; }  ///< the last step that had a gradient
   /// After the vote. On a device, an audit that can wait precedes the next step's lanes instead.
   Result<void> audit_if_due(bool is_last);
   /// For a follower: gives the script the leader's sum, which is in host memory.
@@ -53,12 +55,16 @@ class ScriptStep {
   /// A collective of a replica that has no wave in the running step: computes one for its digest.
   Result<GradientSample> compute_sample(int wave);
 
-  bool has_unaudited_steps() const { return auditor_.has_unaudited_steps(holders_.epoch()); }
+  /// False after an empty step: no item is left that an audit could compute.
+  bool has_unaudited_steps() const {
+    return !is_empty_ && auditor_.has_unaudited_steps(holders_.epoch());
+  }
   Result<void> compare_last_states();
 
  private:
   void prepare_buffers();
   void deal_waves();
+  Result<quorum::Outcome> vote(std::uint64_t sum_digest, Duration compute_time);
   Result<void> reduce();
   Result<void> give_up_lanes();
   Result<GradientListener*> overlap_on_device(int wave);
@@ -78,6 +84,7 @@ class ScriptStep {
   bool are_lanes_overwritten_ = false;
   bool has_told_of_staging_ = false;
 
+  bool is_empty_ = false;  ///< the round is an empty step
   bool needs_sample_ = false;
   std::optional<GradientSample> sample_;
   ItemValues own_values_;
@@ -85,6 +92,7 @@ class ScriptStep {
   job::LedgerLine ledger_;
   std::optional<Instant> committed_;  ///< the step before
   Instant began_{};
+  Duration waiting_{};  ///< since that step
   bool has_diverged_ = false;
 };
 

@@ -16,6 +16,7 @@ struct StateCounters {
   /// began with their moments.
   std::int64_t updates = 0;
   std::int64_t skipped_in_a_row = 0;  ///< steps skipped since the last update
+  std::int64_t empty_steps = 0;       ///< of a replicated actor: see StepRecord::is_empty
 };
 
 /// What a rank has after `step` committed steps: everything that the next step depends on besides

@@ -42,6 +42,7 @@ class StepMetrics(ctypes.Structure):
         ("routing", c_pointer),
         ("experts", c_pointer),
         ("layers", c_size_t),
+        ("is_empty", c_bool),
     ]
 
 
@@ -60,6 +61,7 @@ class Round(ctypes.Structure):
 class WorkerStatus(ctypes.Structure):
     _fields_ = [
         ("step", c_int64),
+        ("empty_steps", c_int64),
         ("incarnation", c_uint64),
         ("leads", c_bool),
         ("follows", c_bool),

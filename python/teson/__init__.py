@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Union
 
 from teson.program import LIBRARY as LIBRARY
 from teson.program import PROGRAM as PROGRAM
-from teson.program import cause_of_end, output_of, program_environment, run_folder
+from teson.program import cause_of_end, output_of, program_environment, run_folder, stop_with_parent
 from teson.resize import drain, scale
 
 if TYPE_CHECKING:
@@ -248,18 +246,7 @@ def load(run: _Path, module: torch.nn.Module) -> int:
 
 def _tie_to_actor_program():
     """Nothing outlives a program that uses teson.actor: if the caller is killed, its run checkpoints and stops."""
-    if "teson.actor" not in sys.modules:
-        return None
-    prctl, set_parent_death_signal = ctypes.CDLL(None).prctl, 1
-    rlimit_locks = 10
-
-    def tie():
-        prctl(set_parent_death_signal, ctypes.c_ulong(signal.SIGTERM))
-        # Without the mark of teson/actor/descendants.h, the run is not killed with a proc before it has saved.
-        _, hard = resource.getrlimit(rlimit_locks)
-        resource.setrlimit(rlimit_locks, (hard, hard))
-
-    return tie
+    return stop_with_parent if "teson.actor" in sys.modules else None
 
 
 def _status_of(path):

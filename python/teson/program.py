@@ -5,10 +5,12 @@ teson/console/python_caller.h is the other side.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import pathlib
 import re
+import resource
 import signal
 import subprocess
 from collections.abc import Mapping
@@ -17,6 +19,9 @@ from typing import Any
 PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 LIBRARY = pathlib.Path(__file__).with_name("rank.so")
 _USAGE_ERROR, _INTERRUPTED = 2, 130  # cluster::ExitStatus
+_PR_SET_PDEATHSIG = 1
+_RLIMIT_LOCKS = 10
+_prctl = ctypes.CDLL(None).prctl
 
 
 def program_environment(
@@ -33,6 +38,14 @@ def output_of(*arguments: str) -> str:
     if done.returncode != 0:
         raise (ValueError if done.returncode == _USAGE_ERROR else RuntimeError)(done.stderr.strip())
     return done.stdout
+
+
+def stop_with_parent() -> None:
+    """As a `preexec_fn`, makes a run checkpoint and stop when the thread that started it ends."""
+    _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
+    # With the mark of teson/actor/descendants.h, the run would be killed before it has saved.
+    _, hard = resource.getrlimit(_RLIMIT_LOCKS)
+    resource.setrlimit(_RLIMIT_LOCKS, (hard, hard))
 
 
 def config_value(config: str, table: str, key: str) -> Any:

@@ -13,9 +13,9 @@ pytestmark = pytest.mark.one_process
 PACKAGE = SOURCE / "python/teson"
 # Each may import only those before it. The package's other modules come last.
 LAYERS = """program loss common replay moe storage actor job torchrun models hf models.hooks
-models.export prepare launch launch.compat launch.runtime launch.tensor launch.state launch.data
-launch.step launch.job launch.current launch.main_process launch.integrations launch.preflight
-launch.command launch.standby launch.worker monarch""".split()
+models.export prepare launch launch.compat launch.calls launch.runtime launch.tensor launch.state
+launch.data launch.step launch.job launch.current launch.main_process launch.integrations
+launch.preflight launch.command launch.standby launch.worker replicated monarch""".split()
 NOT_FOR_LAUNCH = ("models", "hf", "prepare")
 TABLES = {
     "launch": "launch/compat.py",

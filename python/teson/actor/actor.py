@@ -53,20 +53,28 @@ def endpoint(
     *,
     explicit_response_port: bool = False,
     instrument: bool = True,
+    read_only: bool = False,
     **others: Any,
 ) -> Any:
     """Lets other actors call this method. The actor's next message waits, even for an async method.
 
     With `explicit_response_port`, the method's first argument is a Port, through which any actor
     may send the reply later. `instrument` is accepted for Monarch's programs, and ignored.
+    A replicated actor does not journal a `read_only` endpoint's calls, and undoes their changes.
     """
     if others:
         raise TypeError(missing("@endpoint", min(others)))
     if method is None:
-        return functools.partial(endpoint, explicit_response_port=explicit_response_port)
+        return functools.partial(
+            endpoint, explicit_response_port=explicit_response_port, read_only=read_only
+        )
     if not inspect.isfunction(method):
         raise TypeError(f"@endpoint takes a plain method, not a {type(method).__name__}")
-    vars(method).update(is_concurrent_endpoint=False, takes_response_port=explicit_response_port)
+    vars(method).update(
+        is_concurrent_endpoint=False,
+        takes_response_port=explicit_response_port,
+        is_read_only=read_only,
+    )
     return method
 
 

@@ -9,10 +9,12 @@ import asyncio
 import concurrent.futures
 import dataclasses
 import functools
+import importlib
 import inspect
+import os
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Callable, NamedTuple, TypeVar, cast
 
 from . import actor, message, services
@@ -182,6 +184,33 @@ class HostMesh(Mesh):
                 procs.stop()
                 raise
         return cast(ProcMesh, procs)
+
+    def spawn_replicated(
+        self,
+        name: str,
+        cls: type[A],
+        /,
+        *args: object,
+        run_dir: str | os.PathLike[str],
+        replicas: int = 1,
+        shards: int = 1,
+        options: Sequence[str] = (),
+        journal_bytes_max: int = 8 << 30,
+        **kwargs: object,
+    ) -> A:
+        """Starts `cls(*args, **kwargs)` as a fault-tolerant training job on these hosts.
+
+        The result is a mesh of one actor, whose answered calls have taken effect exactly once. The
+        same `run_dir` resumes the actor. `options` are further options of `teson launch`, and
+        `journal_bytes_max` limits the disk space of the calls that are kept for a replay.
+        """
+        services.check_program(self._program, self)
+        # That package is built on this one, and an ordinary program never needs it.
+        front = importlib.import_module("teson.replicated.front")
+        settings = front.Settings(
+            name, self, os.fspath(run_dir), replicas, shards, options, journal_bytes_max
+        )
+        return cast(A, front.spawn(settings, cls, args, kwargs))
 
 
 @functools.cache

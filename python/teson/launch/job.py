@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
 import torch
+
+from teson.actor import Actor
 
 from . import Refusal
 from .data.prepared_loaders import Batched, by_index
@@ -77,7 +80,7 @@ class Job:
             Refusal: A restart would lose state, or the data is not that of the checkpoint.
         """
         self._runner.share_guarded_block()
-        if self._runner.is_local:
+        if self._runner.is_local or self._runner.workers.call:
             return iter(iterable)
         frame = caller()
         key = (frame.f_code, frame.f_lineno)
@@ -128,7 +131,7 @@ class Job:
         if runner.is_local or not items:
             return list(map(compute, range(len(items))))
         position = runner.script.position
-        if len(position.frames) == 1:
+        if len(position.frames) == 1 and (runner.workers.may_restart or not _runs_in_actor()):
             raise Refusal(
                 f"job.accumulate() at {location(caller())} is outside any `for ... in "
                 "job.steps(...)`, so the job could be neither saved nor joined"
@@ -166,3 +169,9 @@ class Job:
             Refusal: The value is not data, or `function` changes a sharded parameter.
         """
         return self._runner.once(function)
+
+
+def _runs_in_actor() -> bool:
+    """Whether an actor's method is running, as when a replicated actor's class is tested alone."""
+    frames = (frame for frame, _ in traceback.walk_stack(caller()) if frame.f_code.co_argcount)
+    return any(isinstance(each.f_locals.get(each.f_code.co_varnames[0]), Actor) for each in frames)

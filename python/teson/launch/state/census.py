@@ -70,6 +70,8 @@ class Census:
         self.temporaries: set[str] = set()
         self.holders: dict[int, Holder] = {}  # by the id of their object
         self.time = 0  # the number of updates so far
+        # This function gets each changed holder with its differences, while it has its old record.
+        self.on_change: Callable[[Holder, dict[Hashable, Any]], None] | None = None
         self.close()
 
     def close(self) -> None:
@@ -146,6 +148,8 @@ class Census:
         self.time += 1
         for holder in changed:
             keys = holder.differences()
+            if self.on_change:
+                self.on_change(holder, keys)
             members = holder.members()
             holder.is_dormant = False
             holder.record()

@@ -71,6 +71,7 @@ class FoundState:
     def __init__(self, census: Census, registry: StateRegistry) -> None:
         self._census = census
         self._registry = registry
+        self.bytes_max = _SAVED_BYTES_MAX
         # The census is closed between outermost loops. The next two fields carry the changes from
         # one loop to the next.
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
@@ -128,7 +129,7 @@ class FoundState:
         """Returns the changes up to the census's last update.
 
         Raises Refusal if a parameter changes that is neither kept nor small enough to save."""
-        packer = Packer(self._census, _SAVED_BYTES_MAX, Holder.is_original)
+        packer = Packer(self._census, self.bytes_max, Holder.is_original)
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
         # `advanced` names changed iterators and native objects, which cast no doubt on a flag.
         advanced: list[str] = []

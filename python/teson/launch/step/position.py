@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import dataclasses
 import operator
 from collections.abc import Iterable, Iterator
@@ -119,6 +120,20 @@ class LoopPosition:
         """Returns a key for the present position in the loops, which is equal on all workers."""
         enclosing = (number for frame in self.frames[1:] for number in (frame.loop, frame.index))
         return *enclosing, self.frames[-1].loops
+
+    @contextlib.contextmanager
+    def in_call(self, index: int, counts: dict[int, int]) -> Iterator[None]:
+        """Surrounds a call of a replicated actor, within which the job is never saved.
+
+        The call's rounds leave no log. Their seeds depend on `index` and on the `counts` of earlier
+        rounds, and not on the number of empty steps."""
+        iteration = self.frames[-1]
+        self.frames[-1] = LoopFrame(iteration.loop, index)
+        self.frames[-1].counts = counts
+        try:
+            yield
+        finally:
+            self.frames[-1] = iteration
 
     def iterations_left(self) -> int | None:
         """Counts the innermost iterations still to come, if all loops have a length."""

@@ -33,7 +33,7 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor
 from teson.launch.tensor.torch_calls import TorchCalls
 
 from . import gpu_memory
-from .rounds import Claims, Item, LaneBuffer, Round, Script, T, Version, Workers
+from .rounds import Claims, Item, LaneBuffer, Round, RoundKind, Script, T, Version, Workers
 from .sharding import ParameterSharding
 from .witness import Witness
 
@@ -123,6 +123,7 @@ class Quorum(Workers):
         if not is_deterministic():
             arithmetic += ", nondeterministic kernels"
             print("teson: --no-deterministic: audits and repeatable bits are off", file=sys.stderr)
+        self.arithmetic = arithmetic
         self._witness = Witness(self._process, arithmetic, script.fingerprint)
         self._sources = source_digests(self._process.settings["script.command"])
         parameters = sum(each.numel() for each in script.trainable())
@@ -139,7 +140,7 @@ class Quorum(Workers):
         self._compare_settings(saved.skeleton.get("settings", {}))
         if self._process.is_following:  # The native side checks a follower against the leader.
             self._flush_warnings(speaks=True)
-        elif self.replayed_step is None:
+        elif self.replayed_step is None and self.has_witnesses:
             self._witness.check(self.step, self.of_shards)
         self._process.output.is_replaying = True
         return saved
@@ -176,7 +177,7 @@ class Quorum(Workers):
         self._lent = []
         self._refresh_status()
         self._logs.flush(self._is_repeated)
-        if self.rehearses:
+        if self.rehearses and self.has_witnesses:
             self._witness.record(self.step, writes=self.leads)
             self._process.output.is_replaying = True
 
@@ -223,9 +224,9 @@ class Quorum(Workers):
             count = 1
         return notes.agree("workers", lambda: 0 if self.replayed_step else count)
 
-    def broadcast(self, round_: Round) -> bytes:
+    def broadcast(self, round_: Round) -> list[bytes]:
         self._barrier()
-        return self._run(round_, [0])[0]
+        return self._run(round_, [0])
 
     def of_shards(self, value: T) -> list[T]:
         return self.sharding.group.barrier(value) if self.sharding else [value]
@@ -313,7 +314,8 @@ class Quorum(Workers):
         """Reads the step and this worker's role, which any native call may have changed."""
         status = native.WorkerStatus()
         self._library.teson_script_standing(status)
-        self.step = status.step
+        self.step = status.step - status.empty_steps
+        self.empty_steps = status.empty_steps
         self.leads = status.leads
         self._process.is_following = status.follows
         self.rehearses = status.rehearses
@@ -326,7 +328,7 @@ class Quorum(Workers):
     def _values(self) -> list[bytes]:
         values = []
         size = ctypes.c_size_t()
-        for index in range(len(self._round.items)):
+        for index in range(len(self._round.items) + (self._round.kind == RoundKind.poll)):
             address = self._library.teson_script_value(index, size)
             values.append((ctypes.c_char * size.value).from_address(address).raw)
         return values
@@ -365,6 +367,8 @@ class Quorum(Workers):
                 self._report_unrepeatable(names)
         if not self._is_repeated:
             self._align_logs()
+        if self.call:
+            self.call.is_in_audit = given.is_audit
         with self._process.output.item(given.is_audit):
             result = self._round.compute(item)
         self._logs.flush(self._is_repeated)
@@ -440,6 +444,8 @@ class Quorum(Workers):
         self._process.is_first_try = False
         metrics[0] = self._round.take_gradient(self._flat(address), self._values())
         self._witness.on_gradient(metrics[0].gradient_digest)
+        if self.call and not metrics[0].is_empty:
+            self.call.outcome.gradients.append(metrics[0].gradient_digest)
 
     def on_digests(self, all_tensors: bool) -> bytes:
         return _claims(self._script.digests(all_tensors))
@@ -449,7 +455,8 @@ class Quorum(Workers):
 
     def _packed(self) -> ValueWriter:
         """Returns the state to save, and starts the witness of the step after it."""
-        self._witness.record(self.step, writes=self._process.shard == 0)
+        if self.has_witnesses:
+            self._witness.record(self.step, writes=self._process.shard == 0)
         state = self._script.save() | {"sources": self._sources, "settings": self._settings}
         packed = ValueWriter(state, "the kept state", keeps_shards=True)
         if self.sharding:

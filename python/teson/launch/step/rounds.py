@@ -16,6 +16,7 @@ from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 
 import torch
 
+from teson.launch.calls import Call
 from teson.launch.runtime.native import StepMetrics
 from teson.launch.state.census import listed
 from teson.launch.state.values import Digests, TensorNames, ValueReader, digest, on_host
@@ -36,6 +37,8 @@ class RoundKind(enum.IntEnum):
     map = 0
     once = 1
     accumulate = 2
+    poll = 5  # A replicated actor waits for a call.
+    empty_step = 6  # A replicated actor commits a step only to reach a boundary.
 
 
 class Version:
@@ -115,6 +118,9 @@ class Workers:
     applies_edits = False  # The script's settings take the place of the saved ones.
     rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # the step that `teson replay` explains
+    has_witnesses = True  # A replicated actor has none: its journal checks a resume.
+    arithmetic = ""  # describes the platform, on which the bits of a result depend
+    call: Call | None = None  # the running call of a replicated actor
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
@@ -122,7 +128,8 @@ class Workers:
         self.lanes_max = LANES_DEFAULT
         self.expert_parallel: int | None = None
         self.router_bias_rate = 0.0
-        self.step = 0
+        self.step = 0  # Seeds depend on this count, so it leaves out empty steps.
+        self.empty_steps = 0
         self.leads = True
         self._named: set[str] = set()
 
@@ -149,9 +156,9 @@ class Workers:
         """Returns how many workers the run had when it first started, or 1 under `--lanes`."""
         return 1
 
-    def broadcast(self, round_: Round) -> bytes:
+    def broadcast(self, round_: Round) -> list[bytes]:
         """Runs a round of one item that is neither logged nor part of a witness."""
-        return round_.compute(Item(0))
+        return [round_.compute(Item(0))]
 
     def of_shards(self, value: T) -> list[T]:
         """All-gathers a JSON `value` within this replica. Every shard must make the call."""

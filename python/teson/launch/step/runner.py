@@ -157,9 +157,10 @@ class StepRunner:
             repeat=step.repeat,
         )
         results = self.script.run(round_)
+        values = step.finish(results)
         if overlap:
             self._may_overlap = step.gradients.may_overlap
-        return step.finish(results)
+        return values
 
     def _describe(self, claims: Claims) -> str:
         """Names a round in messages. A script with a Trainer has no `job` call to name."""
@@ -185,7 +186,7 @@ class StepRunner:
             with effects.item(item.number) as report:
                 with self.locally(key, first + item.number), isolation.item() as changes:
                     value = None
-                    with effects.calling():
+                    with effects.calling(report):
                         value = function(item.number)
             return ValueWriter((value, changes | report), f"the value of {call}").to_bytes()
 
@@ -233,7 +234,7 @@ class StepRunner:
             return value
         claims: Claims = {"call": "a barrier or a guard of the main process"}
         round_ = Round(RoundKind.once, claims, [None], lambda _: json.dumps(value).encode())
-        found: T = json.loads(self.script.broadcast(round_))
+        found: T = json.loads(self.script.broadcast(round_)[0])
         return found
 
     @contextmanager

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
+from teson.launch.calls import Call
 from teson.launch.data import accelerators
 from teson.launch.runtime import private_copies, process, randomness
 from teson.launch.state.comparison import ComparedState
@@ -113,17 +114,21 @@ class ScriptState:
     def run(self, round_: Round) -> list[bytes]:
         """Runs a round and returns its results. A fast-forwarding worker reads logged results."""
         self.join()
+        call = self._workers.call
         if self._saved:
             values = self.position.replay(logged_kind(round_), str(round_.claims["call"]))
         else:
             if round_.kind == RoundKind.accumulate:
                 index = self._registry.index_of_round()
-                self._compared = ComparedState(self._registry.objects, index, self._workers.step)
+                turn = self._workers.step + self._workers.empty_steps
+                self._compared = ComparedState(self._registry.objects, index, turn)
                 round_.claims |= self._compared.outlines
-            values = self._workers.run(round_)
+            values = self._run_in_call(call, round_) if call else self._workers.run(round_)
             self._rounds = self._rounds + 1
             self._compared = None
         self.position.frames[-1].log(logged_kind(round_), values)
+        if call:
+            call.repeat_failure()
         frame = self.position.frames[0]
         if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
             self._has_warned_of_log = True
@@ -135,7 +140,18 @@ class ScriptState:
             )
         return values
 
-    def broadcast(self, round_: Round) -> bytes:
+    def _run_in_call(self, call: Call, round_: Round) -> list[bytes]:
+        """Runs a round of a replicated actor. A replayed call gets its rounds' earlier results."""
+        call.begin_round(is_step=round_.kind == RoundKind.accumulate)
+        if call.has_round_failed_before:
+            return []
+        if earlier := call.earlier_value:
+            round_.compute = lambda _: earlier
+        values = self._workers.run(round_)
+        call.end_round(values[0] if round_.kind == RoundKind.once else None)
+        return values
+
+    def broadcast(self, round_: Round) -> list[bytes]:
         """Runs a round that is not logged, and that a fast-forwarding worker leaves out."""
         self._broadcasts += 1
         return self._workers.broadcast(round_)
@@ -230,7 +246,7 @@ class ScriptState:
         """Returns digests of all kept tensors, or of the tensors that are due in this step."""
         if len(self.position.frames) == 1:
             return self._last_digests
-        return self._tensor_digests(all_tensors)
+        return self._tensor_digests(all_tensors or not self._compared)  # as in an empty step
 
     def _tensor_digests(self, all_tensors: bool) -> Digests:
         registry = self._registry

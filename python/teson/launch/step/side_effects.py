@@ -26,6 +26,7 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import Unsupported, compat
+from teson.launch.calls import Failure
 from teson.launch.runtime.open_logs import without_logs
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.state.census import (
@@ -176,14 +177,19 @@ class SideEffects:
         backup.restore()
 
     @contextlib.contextmanager
-    def calling(self) -> Iterator[None]:
-        """Surrounds the script's function, and ignores its error while counters are advanced."""
+    def calling(self, report: Changes) -> Iterator[None]:
+        """Surrounds the script's function, and ignores its error while counters are advanced.
+
+        In a call of a replicated actor, the error goes into the `report`, for `finish` to raise."""
         try:
             yield
-        except Exception:
-            if not self._is_ahead:
+        except Exception as error:
+            if self._is_ahead:
+                self._is_ahead = False
+            elif self.workers.call and self.workers.call.is_answer(error):
+                report["failure"] = Failure.of(error)
+            else:
                 raise
-            self._is_ahead = False
 
     def _take_back(self, changed: list[Holder]) -> list[Effect]:
         """Undoes an item's changes and returns them, except for those that must stay."""
@@ -282,13 +288,16 @@ class SideEffects:
             "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
             "RoPE scaling, only one worker gives plain Python's result",
         )
-        if any("effects" in each for each in reports):
+        failure = next((each["failure"] for each in reports if "failure" in each), None)
+        if not failure and any("effects" in each for each in reports):
             self._apply(reports, observe)
         # A round is part of a reference cycle, and must not keep activations until a collection.
         self._latest = {}
         self._by_item = {}
         self._final = None
         self._inputs = {}
+        if failure and self.workers.call:
+            self.workers.call.fail_round(failure)
 
     def _apply(self, reports: list[Changes], observe: Observe | None) -> None:
         is_complete = reports[-1].get("is_cumulative")

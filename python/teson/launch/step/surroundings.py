@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -48,6 +49,10 @@ class Surroundings:
         # `side_effects` takes the kind, the call and the items of a round that is about to begin.
         self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
         self._found = FoundState(self.census, registry)
+
+    def save_any_size(self) -> None:
+        """Lifts the limit on found state, which guards against a script's large temporaries."""
+        self._found.bytes_max = sys.maxsize
 
     def _roots(self) -> NamedObjects:
         return script_roots(self._registry, [scope.frame for scope in self._scopes])

@@ -153,7 +153,7 @@ class TrainingStep:
         with self._effects.item(item.number) as effects, self._isolation.item() as changes:
             with self.gradients.collecting(item) as unused, routed.counting():
                 value = None
-                with accelerators.microbatch(item.number, changes), self._effects.calling():
+                with accelerators.microbatch(item.number, changes), self._effects.calling(effects):
                     with self._earlier.microbatch(changes):
                         value = self._function(item.number)
                 rows = self._sparse.indices()
@@ -168,6 +168,8 @@ class TrainingStep:
         """Takes the summed gradient and the results of all items, wherever they were computed."""
         decoded = all_from_bytes(results, self._workers.device)
         self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
+        if any("failure" in each for each in self._changes):  # `finish` raises that exception.
+            return StepMetrics(loss=math.nan, learning_rate=math.nan, is_empty=True)
         self._total = total
         # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
         borrows = total.is_cuda and self._workers.may_restart and gpu_memory.CAN_BORROW

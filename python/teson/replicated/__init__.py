@@ -1,0 +1,14 @@
+"""A replicated actor: a fault-tolerant training job that its callers see as one actor.
+
+The manual is docs/guides/replicated_actors.md. A call takes this way:
+
+1. front.py: an ordinary actor in the program receives the call, and encodes it as data.
+2. sequencer.py numbers the call, and syncs it to the journal (journal.py).
+3. worker.py is the script of a `teson launch` (training_job.py). Its leader fetches the call over
+   a link (link.py), and shares it in a round. Then all workers run the endpoint (calling.py).
+4. With its next request, the leader returns the answer. The sequencer syncs the call's outcome,
+   and only then lets the front reply.
+
+The workers' state has the number of the next call. So workers that resume from a checkpoint simply
+ask for the calls that came after it.
+"""

@@ -1,0 +1,161 @@
+"""Runs the calls of a replicated actor on one worker. All workers run every call."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Callable, NamedTuple
+
+import torch
+
+from teson.actor import codec, message
+from teson.actor.message import script
+from teson.launch import Refusal
+from teson.launch.calls import Call, Failure, Outcome
+from teson.launch.runtime import process, randomness
+from teson.launch.state.values import dense, hash_text, map_leaves
+from teson.launch.step.runner import StepRunner
+
+from .changes import ChangeWatch
+from .link import Greeting, Order
+from .state import ActorState
+
+# Every replicated actor has these read-only endpoints. Each takes the user's object first.
+BUILT_IN: dict[str, Callable[..., object]] = {}
+_SEEDING_BYTES = 4096
+
+
+class Answer(NamedTuple):
+    """What a call has come to. Every worker holds it until the front has it."""
+
+    key: int
+    outcome: Outcome
+    value: object = None
+    failure: Failure | None = None
+
+    def encode(self) -> bytes:
+        """Only the leader calls this, within an item, where it can gather sharded tensors."""
+        try:
+            return codec.encode((self.failure, map_leaves(_on_host, self.value)))
+        except (TypeError, RecursionError) as error:
+            problem = TypeError(str(error).replace("the result[1]", "the result"))
+            return codec.encode((Failure.of(problem), None))
+
+
+def _on_host(leaf: object) -> object:
+    return dense(leaf).cpu() if isinstance(leaf, torch.Tensor) else leaf
+
+
+def _earlier_outcome(data: bytes | memoryview) -> Outcome | None:
+    outcome = codec.decode(memoryview(data)) if data else None
+    if data and not isinstance(outcome, Outcome):
+        raise Refusal(
+            "the journal has an outcome of an unknown form; use the release that wrote it"
+        )
+    return outcome
+
+
+class Callee:
+    """The user's object on this worker."""
+
+    def __init__(self, runner: StepRunner, greeting: Greeting) -> None:
+        """Runs the user's constructor."""
+        self._runner = runner
+        self._workers = runner.workers
+        self._cleared: list[torch.Tensor] | None = None  # See `_note_cleared_gradients`.
+        self._has_warned = False
+        with script.loading:
+            cls, args, kwargs = message.decode(greeting.constructor)
+        call = self._workers.call = Call(_earlier_outcome(greeting.outcome), is_read_only=False)
+        self.instance = cls(*args, **kwargs)
+        self._workers.call = None
+        self.state = ActorState(self.instance, runner)
+        self._changes = ChangeWatch(self.instance, runner)
+        self.answer_of_constructor = Answer(0, call.outcome)
+
+    def run(self, order: Order) -> Answer | None:
+        """Runs a call. A void call has no answer."""
+        if order.key > 0:
+            self.state.next_call = order.key + 1
+        if not order.call:
+            return None
+        earlier = _earlier_outcome(order.outcome)
+        call = Call(earlier, is_read_only=order.key < 0)
+        call.before_step = self._note_cleared_gradients
+        process.worker().output.is_replaying = earlier is not None
+        answer = Answer(order.key, call.outcome)
+        name = "an endpoint"
+        with ExitStack() as stack:
+            try:
+                name, args, kwargs = codec.decode(memoryview(order.call))
+                stack.enter_context(self._surrounding(call, order, name))
+                method = BUILT_IN.get(name) or getattr(type(self.instance), name)
+                answer = answer._replace(value=method(self.instance, *args, **kwargs))
+            except Exception as error:
+                if not call.is_answer(error):
+                    raise
+                answer = answer._replace(failure=Failure.of(error))
+                for parameter in self._cleared or ():
+                    parameter.grad = None
+        self._cleared = None
+        process.worker().output.is_replaying = False
+        call.outcome.has_raised = answer.failure is not None
+        if call.outcome.gradients:
+            call.outcome.arithmetic = self._workers.arithmetic
+        if earlier:
+            self._compare(f"call {order.key} ({name})", answer, earlier)
+        return answer
+
+    @contextmanager
+    def _surrounding(self, call: Call, order: Order, name: str) -> Iterator[None]:
+        position = self._runner.script.position
+        step = self._workers.step
+        self._workers.call = call
+        if order.key > 0:
+            with position.in_call(step, self.state.round_counts), self._changes.saving(name):
+                yield
+        else:
+            # A read's random numbers depend only on the step and the arguments.
+            ends = order.call[:_SEEDING_BYTES], order.call[-_SEEDING_BYTES:]
+            key = hash_text("".join(each.hex() for each in ends))
+            with position.in_call(key, {}), self._changes.undoing(name):
+                with randomness.seeded(torch.initial_seed(), step, key):
+                    yield
+        self._workers.call = None
+
+    def _note_cleared_gradients(self) -> None:
+        """If the call raises after its step, the next update must not find that step's gradient."""
+        if self._cleared is None:
+            self._cleared = [
+                each for each in self._runner.registry.trainable() if each.grad is None
+            ]
+
+    def _compare(self, call: str, answer: Answer, earlier: Outcome) -> None:
+        """Raises Refusal if a replayed call has evidently had another effect than at first."""
+        outcome = answer.outcome
+        is_comparable = process.is_deterministic() and outcome.arithmetic == earlier.arithmetic
+        if answer.failure and not earlier.has_raised:
+            difference = f"has raised {answer.failure.error()!r}"
+        elif earlier.has_raised and not answer.failure:
+            difference = "has not raised the exception that its caller got"
+        elif len(outcome.gradients) != len(earlier.gradients):
+            difference = "has taken another number of steps"
+        elif is_comparable and outcome.gradients != earlier.gradients:
+            difference = "has given another gradient"
+        else:
+            return
+        text = f"in its replay from the journal, {call} {difference}"
+        if "TESON_ACCEPT_CHANGES" not in os.environ:
+            raise Refusal(
+                f"{text}. The actor's code or arguments have changed, or it reads a clock or a "
+                "file outside job.once(). To go on regardless, give options=['--accept-changes']"
+            )
+        if self._workers.leads and not self._has_warned:
+            self._has_warned = True
+            self._workers.warn(text)
+
+    def clean_up(self) -> None:
+        method = getattr(self.instance, "__cleanup__", None)
+        if method:
+            method(None)

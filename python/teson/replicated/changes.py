@@ -1,0 +1,178 @@
+"""Watches what a call changes: a read's changes are undone, and all others must be savable."""
+
+from __future__ import annotations
+
+import collections
+import sys
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from teson.launch import Refusal
+from teson.launch.state.census import Place, Values, assign_all, listed
+from teson.launch.state.holders import MISSING, WHOLE, Array, Cursor, Holder
+from teson.launch.state.packing import Packer
+from teson.launch.state.values import ValueWriter
+from teson.launch.step.rounds import is_power_of_two
+from teson.launch.step.runner import StepRunner
+from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+
+class ChangeWatch:
+    """A Refusal from here ends the job. The call is then left out of the job's replay."""
+
+    def __init__(self, instance: object, runner: StepRunner) -> None:
+        self._instance = instance
+        self._workers = runner.workers
+        self._registry = runner.registry
+        self._census = runner.script.surroundings.census
+        self._kept = set(self._registry.objects)
+        self._reads = collections.Counter[str]()  # by endpoint
+        self._writing_reads: set[str] = set()  # the read-only endpoints that have changed something
+
+    @contextmanager
+    def _watching(self, on_change: Any, is_thorough: bool) -> Iterator[None]:
+        self._census.on_change = on_change
+        yield
+        self._census.update(is_thorough)
+        self._census.on_change = None
+        if added := self._registry.objects.keys() - self._kept:
+            raise Refusal(
+                f"job.keep({min(added)}=...) is called in an endpoint, but a restarted worker only "
+                "runs the constructor; call it there"
+            )
+
+    def _is_own(self, holder: Holder) -> bool:
+        """Whether a holder is part of the actor or of the user's objects, and not a library's."""
+        owner = holder.owner()
+        is_kept_container = not owner.parent
+        return owner.value is self._instance or is_kept_container or holder.is_scripts_own()
+
+    @contextmanager
+    def saving(self, endpoint: str) -> Iterator[None]:
+        """Surrounds a journaled call. Raises Refusal if it leaves state that cannot be saved."""
+        suspects: dict[Place, None] = {}
+
+        def on_change(holder: Holder, differences: dict[Hashable, Any]) -> None:
+            if self._is_own(holder):
+                lost = (key for key, new in differences.items() if self._is_lost(holder, key, new))
+                suspects.update(dict.fromkeys((holder, key) for key in lost))
+
+        with self._watching(on_change, is_thorough=False):
+            yield
+        # The call may have removed a temporary value again.
+        names = [
+            holder.name(key)
+            for holder, key in suspects
+            if holder.parent and self._is_lost(holder, key, _whole_value(holder, key))
+        ]
+        if names:
+            raise Refusal(
+                f"{endpoint}() has changed {listed(names)}, which cannot be saved. Make such an "
+                "object in the constructor, and give it state_dict() and load_state_dict() if it "
+                "changes. Otherwise hold data: numbers, tensors, containers or dataclasses"
+            )
+
+    def _is_lost(self, holder: Holder, key: Hashable, value: object) -> bool:
+        """Whether a restart would lose this value of an entry."""
+        if value is MISSING:
+            return False
+        owner = holder.owner()
+        if not owner.parent and type(holder) is not Cursor:  # `job.keep` saves only data.
+            return not _is_serializable(value)
+        if id(owner.value) in self._registry.parts(only_saved=True):  # It has a `state_dict`.
+            return False
+        packer = Packer(self._census, sys.maxsize, Holder.is_original)
+        packer.add((holder, key), value)
+        is_harmless = packer.objects.get((holder, key), True)
+        return not (is_harmless or packer.private)
+
+    @contextmanager
+    def undoing(self, endpoint: str) -> Iterator[None]:
+        """Surrounds a read. Raises Refusal if the read makes a change that cannot be undone."""
+        self._reads[endpoint] += 1
+        is_thorough = is_power_of_two(self._reads[endpoint]) or endpoint in self._writing_reads
+        if is_thorough:
+            self._census.update()
+        index = self._registry.index()
+        versions = list(map(_version_of, index.names))
+        gradients = [each.grad for each in index.trainable()]
+        statistics = {each: each.clone() for norm in index.norms for each in norm.buffers()}
+        known = self._census.holders.copy()  # Other objects are the read's own.
+        earlier: Values = {}
+
+        def on_change(holder: Holder, differences: dict[Hashable, Any]) -> None:
+            for key in differences if known.get(id(holder.value)) is holder else ():
+                earlier.setdefault((holder, key), holder.get(key))
+
+        with self._watching(on_change, is_thorough):
+            yield
+        changed = [
+            name
+            for (tensor, name), version in zip(index.names.items(), versions)
+            if _version_of(tensor) != version and tensor not in statistics
+        ]
+        changed += self._undo(endpoint, earlier)
+        for parameter, gradient in zip(index.trainable(), gradients):
+            if parameter.grad is not gradient:
+                parameter.grad = gradient
+        for tensor, before in statistics.items():
+            tensor.detach().copy_(before)
+        if changed:
+            raise Refusal(
+                f"the read-only endpoint {endpoint}() has changed {listed(changed)}, which cannot "
+                "be undone; work on a copy, or remove read_only=True"
+            )
+
+    def _undo(self, endpoint: str, values: Values) -> list[str]:
+        """Restores the earlier `values`, and returns the names of those that it cannot restore."""
+        lasting = [
+            (holder, key)
+            for (holder, key), old in values.items()
+            if type(holder) is Cursor or (type(holder) is Array and old is MISSING)
+        ]
+        for place in lasting:
+            del values[place]
+        # A library's lazy setup stays, as it does after an item.
+        values = {place: old for place, old in values.items() if not self._is_setup(*place)}
+        own = [
+            holder.name(key)
+            for (holder, key), old in values.items()
+            if holder.parent and self._is_own(holder) and old is not holder.get(key)
+        ]
+        if values:
+            assign_all(values)
+            self._census.update(is_thorough=False)
+        if own:
+            self._writing_reads.add(endpoint)
+            problem = f"was changed by the read-only endpoint {endpoint}(), and has been restored"
+            self._workers.warn_once(own, problem)
+        return [holder.name(key) for holder, key in lasting if self._is_own(holder)]
+
+    def _is_setup(self, holder: Holder, key: Hashable) -> bool:
+        if self._is_own(holder) or not holder.parent:
+            return False
+        packer = Packer(self._census, sys.maxsize, Holder.is_original)
+        packer.add((holder, key), holder.get(key))
+        return (holder, key) in packer.objects
+
+
+def _whole_value(holder: Holder, key: Hashable) -> object:
+    """Returns an entry's value in a form that a Packer does not mistake for an empty append."""
+    if type(holder) in (Array, Cursor):
+        return holder.value
+    return list(holder.get(key)) if key == WHOLE and holder.size() else holder.get(key)
+
+
+def _is_serializable(value: object) -> bool:
+    try:
+        ValueWriter(value, "")
+    except Refusal:
+        return False
+    return True
+
+
+def _version_of(tensor: torch.Tensor) -> int:
+    return tensor.backing.version if isinstance(tensor, ShardedTensor) else tensor._version

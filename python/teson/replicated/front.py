@@ -1,0 +1,126 @@
+"""The ordinary actor that stands for a replicated actor in its program."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import pickle
+from pathlib import Path
+from typing import Any
+
+from teson.actor import Actor, codec, concurrent_endpoint, context, message, process, startup
+from teson.actor.actor import endpoints_of
+from teson.actor.message import script
+from teson.launch.calls import Failure
+
+from .journal import DamagedJournal, Journal
+from .link import Greeting, Link, Listener, Request
+from .pruning import Pruner
+from .sequencer import Sequencer
+from .settings import Settings
+from .training_job import TrainingJob
+
+# When the program ends, the job gets this long to save. Then it finishes without the program.
+_EXIT_SECONDS = 3.0
+
+
+def spawn(settings: Settings, cls: type, args: tuple[object, ...], kwargs: dict[str, Any]) -> Any:
+    """Implements `HostMesh.spawn_replicated`."""
+    forwards = {}
+    for name in endpoints_of(cls):
+        method = getattr(cls, name)
+        if inspect.iscoroutinefunction(method) or method.takes_response_port:
+            raise TypeError(
+                f"{cls.__name__}.{name} is async or takes a response port, but all workers of a "
+                "replicated actor run each call to its end, in order; make it a plain method"
+            )
+        forwards[name] = _forward(name, method.is_read_only)
+    constructor = message.dumps((cls, args, kwargs), f"{cls.__name__} with its arguments")
+    front = type(cls.__name__, (Front,), forwards)
+    return process.this_proc().spawn(settings.name, front, settings, constructor)
+
+
+def _forward(name: str, is_read: bool) -> Any:
+    async def forward(self: Front, /, *args: object, **kwargs: object) -> object:
+        return await self._teson_call(name, args, kwargs, is_read)
+
+    return concurrent_endpoint(forward)
+
+
+class Front(Actor):
+    """Each subclass has the endpoints of one user's class, so members here have reserved names."""
+
+    def __init__(self, settings: Settings, constructor: bytes) -> None:
+        self._teson_server = _Server(settings, constructor)
+
+    async def _teson_call(
+        self, name: str, args: tuple[object, ...], kwargs: dict[str, object], is_read: bool
+    ) -> object:
+        answer = self._teson_server.sequencer.submit(_encode_call(name, args, kwargs), is_read)
+        failure, value = codec.decode(memoryview(await asyncio.wrap_future(answer)))
+        if failure:
+            raise Failure(*failure).error()
+        return value
+
+    def __cleanup__(self, error: Exception | None) -> None:
+        self._teson_server.close(has_failed=error is not None)
+
+
+def _encode_call(name: str, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
+    try:
+        return codec.encode((name, args, kwargs))
+    except TypeError as error:
+        # The error's place begins with the index of `args` or `kwargs`.
+        place = str(error).partition("the result")[2].removeprefix("[1]").removeprefix("[2]")
+        raise TypeError(f"a replicated actor stores its calls, but not arguments{place}") from None
+
+
+class _Server:
+    """Owns the journal, the job, and the workers' links."""
+
+    def __init__(self, settings: Settings, constructor: bytes) -> None:
+        self._constructor = constructor
+        try:
+            self._journal = Journal(Path(settings.run_dir, "journal"), settings.journal_bytes_max)
+        except BlockingIOError:
+            raise RuntimeError(
+                f"another replicated actor is using '{settings.run_dir}'; stop that actor, or give "
+                "another run_dir"
+            ) from None
+        self._job = TrainingJob(settings)
+        pruner = Pruner(self._journal, settings.checkpoints, self._job.request_checkpoint)
+        self._instance = context().actor_instance
+        self.sequencer = Sequencer(self._journal, pruner, self._instance.abort)
+        self._listener = Listener("127.0.0.1", self._serve)
+        self._job.start(self._listener.description, self._on_end_of_job)
+
+    def _serve(self, link: Link) -> None:
+        try:
+            outcome = self.sequencer.outcome_of_constructor()
+        except DamagedJournal as error:
+            self.sequencer.fail(str(error))
+            return
+        environment = startup.environment(in_container=False)
+        greeting = Greeting(environment, script.program, self._constructor, outcome)
+        link.send_bytes(pickle.dumps(greeting))
+        while True:
+            request = Request(*codec.decode(memoryview(link.recv_bytes())))
+            link.send(self.sequencer.exchange(request, link.recv_bytes()).pieces())
+
+    def _on_end_of_job(self, error: str | None) -> bool:
+        """Returns whether the job is to start again."""
+        if error is None:
+            self.sequencer.forget_running_call()
+        elif not self.sequencer.blame_running_call(error):
+            self.sequencer.fail(error)
+            return False
+        return True
+
+    def close(self, has_failed: bool) -> None:
+        """Lets the workers finish the accepted calls and save, unless the program is ending."""
+        if process.is_running() and not has_failed:
+            self.sequencer.wait_until_idle()
+        self.sequencer.end("the actor was stopped")
+        self._job.stop(None if process.is_running() else _EXIT_SECONDS)
+        self._listener.close()
+        self._journal.close()

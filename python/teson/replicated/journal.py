@@ -1,0 +1,288 @@
+"""Stores a replicated actor's calls and their outcomes (docs/formats/journal.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import dataclasses
+import enum
+import fcntl
+import functools
+import os
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from teson.program import LIBRARY
+
+_MAGIC = b"TESONJR1"
+_FIELDS = struct.Struct("<8sQQQQ")  # the magic, kind, call number, payload size and its checksum
+_HEADER_BYTES = _FIELDS.size + 8  # The fields' own checksum follows them.
+_SUFFIX = ".calls"
+_SEGMENTS = 32  # A full journal has about this many, which are pruned one by one.
+# A call is accepted only if this much disk space remains allocated for outcomes.
+_RESERVE_BYTES = 1 << 20
+# A smaller record counts as this large, so the journal's limit also bounds its index.
+RECORD_BYTES_MIN = 8 << 10
+
+
+class Kind(enum.IntEnum):
+    CALL = 1
+    OUTCOME = 2
+
+
+class DamagedJournal(RuntimeError):
+    """The journal has lost a call that may have been answered."""
+
+
+class _Record(NamedTuple):
+    kind: int
+    number: int
+    size: int
+    checksum: int
+    offset: int  # of the payload
+
+
+@dataclasses.dataclass
+class _Segment:
+    """One file, with the calls from `first` on, and the outcomes that arrived meanwhile."""
+
+    path: Path
+    first: int
+    end: int = 0  # the offset after its last record
+    charged_bytes: int = 0
+    records: dict[tuple[int, int], _Record] = dataclasses.field(default_factory=dict)
+
+    def add(self, record: _Record) -> None:
+        self.records[record.kind, record.number] = record
+        self.end = record.offset + record.size
+        self.charged_bytes += max(record.size, RECORD_BYTES_MIN)
+
+
+@functools.cache
+def _hash_function() -> Any:
+    function = ctypes.CDLL(str(LIBRARY)).teson_hash
+    function.argtypes = [ctypes.c_char_p, ctypes.c_size_t]
+    function.restype = ctypes.c_uint64
+    return function
+
+
+def checksum(data: bytes) -> int:
+    """Returns the XXH3-64 hash, as in checkpoints."""
+    return int(_hash_function()(data, len(data)))
+
+
+def _header(kind: Kind, number: int, payload: bytes) -> bytes:
+    fields = _FIELDS.pack(_MAGIC, kind, number, len(payload), checksum(payload))
+    return fields + checksum(fields).to_bytes(8, "little")
+
+
+def _parse_header(header: bytes, offset: int) -> _Record | None:
+    """Returns the record that begins at `offset`, or None if its `header` is not valid."""
+    fields, stored = header[: _FIELDS.size], int.from_bytes(header[_FIELDS.size :], "little")
+    if len(header) != _HEADER_BYTES or not fields.startswith(_MAGIC) or checksum(fields) != stored:
+        return None
+    _, kind, number, size, payload_checksum = _FIELDS.unpack(fields)
+    return _Record(kind, number, size, payload_checksum, offset + _HEADER_BYTES)
+
+
+def _payload(path: Path, record: _Record) -> bytes | None:
+    """Returns None for a payload that is cut short, or has another checksum."""
+    with path.open("rb") as file:
+        if record.offset + record.size > os.fstat(file.fileno()).st_size:
+            return None
+        file.seek(record.offset)
+        payload = file.read(record.size)
+    return payload if checksum(payload) == record.checksum else None
+
+
+def _records_in(path: Path) -> Iterator[_Record]:
+    """Yields the records up to the first header that is not valid."""
+    with path.open("rb", buffering=0) as file:
+        size = os.fstat(file.fileno()).st_size
+        offset = 0
+        while offset < size:
+            record = _parse_header(os.pread(file.fileno(), _HEADER_BYTES, offset), offset)
+            if not record:
+                return
+            yield record
+            offset = record.offset + record.size
+
+
+def _has_header_after(path: Path, offset: int) -> bool:
+    with path.open("rb") as file:
+        file.seek(offset + 1)
+        rest = file.read()
+    at = rest.find(_MAGIC)
+    while at >= 0 and not _parse_header(rest[at : at + _HEADER_BYTES], at):
+        at = rest.find(_MAGIC, at + 1)
+    return at >= 0
+
+
+class Journal:
+    """An append-only log in a folder. The journal has the calls from `first` to before `end`.
+
+    Each append is synced before the next one begins, so a crash can tear only the last record.
+    Only one thread may use a journal at a time."""
+
+    def __init__(self, folder: Path, bytes_max: int) -> None:
+        """Raises BlockingIOError if another process has opened the journal, or DamagedJournal."""
+        self.folder = folder
+        self.bytes_max = bytes_max
+        self.end = 0
+        self._segments: list[_Segment] = []
+        self._file = -1  # of the last segment
+        self._allocated = 0  # the size of that file, which ends with zeros
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for path in sorted(folder.glob("[0-9]" * 16 + _SUFFIX)):
+                self._load(path)
+            if self._segments:
+                self._open_last()
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._segments)
+
+    @property
+    def first(self) -> int:
+        return self._segments[0].first
+
+    @property
+    def size(self) -> int:
+        """The bytes that count towards `bytes_max`."""
+        return sum(each.charged_bytes for each in self._segments)
+
+    def _damaged(self, path: Path, problem: str) -> DamagedJournal:
+        return DamagedJournal(
+            f"the journal '{path}' is damaged: {problem}. Restore that file. To go on from the "
+            f"newest checkpoint and lose the later calls, move '{self.folder}' away"
+        )
+
+    def _load(self, path: Path) -> None:
+        segment = _Segment(path, int(path.stem))
+        if self._segments and segment.first != self.end:
+            raise self._damaged(path, f"call {self.end} should come before that file")
+        self.end = segment.first
+        self._segments.append(segment)
+        records = list(_records_in(path))
+        if records and _payload(path, records[-1]) is None:
+            records.pop()  # A crash has torn this record, unless another record follows it.
+        for record in records:
+            if record.kind == Kind.CALL and record.number != self.end:
+                raise self._damaged(path, f"it has call {record.number} instead of {self.end}")
+            self.end += record.kind == Kind.CALL
+            segment.add(record)
+        if _has_header_after(path, segment.end):
+            raise self._damaged(path, f"the record at byte {segment.end} is not valid")
+
+    def _open_last(self) -> None:
+        segment = self._segments[-1]
+        file = os.open(segment.path, os.O_RDWR)
+        self._close_last()
+        self._file = file
+        os.ftruncate(file, segment.end)
+        self._allocated = segment.end
+
+    def _close_last(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
+
+    def begin_segment(self, first: int) -> None:
+        """Starts a new file. A new journal needs this call to learn its `first` number."""
+        path = self.folder / f"{first:016}{_SUFFIX}"
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
+        try:
+            _sync_folder(self.folder)
+            _sync_folder(self.folder.parent)
+        except OSError:
+            path.unlink()
+            raise
+        self._segments.append(_Segment(path, first))
+        self.end = first
+        self._open_last()
+
+    def add_call(self, call: bytes) -> int:
+        """Returns the number of the call, once it is durable. After an OSError, it is not there."""
+        last = self._segments[-1]
+        if last.charged_bytes >= self.bytes_max // _SEGMENTS and self.end > last.first:
+            self.begin_segment(self.end)
+        self._append(Kind.CALL, self.end, call, _RESERVE_BYTES)
+        self.end += 1
+        return self.end - 1
+
+    def add_outcome(self, number: int, outcome: bytes) -> None:
+        self._append(Kind.OUTCOME, number, outcome, reserve=0)
+
+    def _append(self, kind: Kind, number: int, payload: bytes, reserve: int) -> None:
+        segment = self._segments[-1]
+        header = _header(kind, number, payload)
+        end = segment.end + len(header) + len(payload)
+        if end + reserve > self._allocated:
+            os.posix_fallocate(self._file, segment.end, end + 2 * reserve - segment.end)
+            self._allocated = end + 2 * reserve
+        try:
+            _write_at(self._file, segment.end, [header, payload])
+            os.fdatasync(self._file)
+        except OSError as error:
+            try:
+                self._open_last()  # This cuts the record off.
+                os.fdatasync(self._file)
+            except OSError:
+                raise self._damaged(segment.path, f"a write has failed ({error})") from error
+            raise
+        record = _parse_header(header, segment.end)
+        assert record
+        segment.add(record)
+
+    def has(self, kind: Kind, number: int) -> bool:
+        return any((kind, number) in each.records for each in reversed(self._segments))
+
+    def read(self, kind: Kind, number: int) -> bytes | None:
+        """Returns None if there is no such record. Raises DamagedJournal."""
+        for segment in reversed(self._segments):
+            if record := segment.records.get((kind, number)):
+                payload = _payload(segment.path, record)
+                if payload is None:
+                    problem = f"the checksum of call {number} does not match"
+                    raise self._damaged(segment.path, problem)
+                return payload
+        return None
+
+    def prune(self, covered: int, size: int) -> None:
+        """Removes calls before `covered`, oldest first, while the journal is larger than `size`."""
+        while len(self._segments) > 1 and self._segments[1].first <= covered and self.size > size:
+            self._segments[0].path.unlink(missing_ok=True)
+            del self._segments[0]
+            _sync_folder(self.folder)  # A crash must not leave a gap between segments.
+
+    def close(self) -> None:
+        if self._file >= 0:
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._file, self._segments[-1].end)
+        self._close_last()
+        os.close(self._lock)
+
+
+def _write_at(file: int, offset: int, pieces: list[bytes]) -> None:
+    written = os.pwritev(file, pieces, offset)
+    for piece in map(memoryview, pieces):
+        while written < len(piece):  # One write takes at most 2 GiB.
+            written += os.pwrite(file, piece[written:], offset + written)
+        offset += len(piece)
+        written -= len(piece)
+
+
+def _sync_folder(folder: Path) -> None:
+    handle = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(handle)
+    finally:
+        os.close(handle)

@@ -1,0 +1,168 @@
+"""The connection from a worker to the front, and its messages.
+
+A worker gets a `Greeting` when it connects. Then the leader sends a `Request` and an answer, and
+gets an `Order` back, again and again. Every request may be repeated.
+"""
+
+from __future__ import annotations
+
+import secrets
+import select
+import socket
+import struct
+import threading
+from collections.abc import Sequence
+from multiprocessing import AuthenticationError
+from multiprocessing.connection import answer_challenge, deliver_challenge
+from typing import Any, Callable, NamedTuple
+
+from teson.actor.message.script import Program
+
+# This variable gives the workers the front's host, port and secret.
+VARIABLE = "TESON_REPLICATED_LINK"
+# The front holds a request for this long, so an idle leader soon notices a stop or a replacement.
+WAIT_SECONDS = 0.25
+NO_CALL = 0  # Call 0 is the constructor, which no order contains.
+
+_LENGTH = struct.Struct("<Q")
+_ORDER = struct.Struct("<qQ")  # the key, and the size of the outcome
+_HANDSHAKE_SECONDS = 30.0
+# A connection to a lost host ends after about a minute.
+_KEEP_ALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 6}
+
+
+class Greeting(NamedTuple):
+    """What a worker needs to construct the actor. Only this message is a pickle."""
+
+    environment: dict[str, str]  # from `actor.startup.environment`
+    program: Program
+    constructor: bytes  # the class and its arguments, as an actor's message
+    outcome: bytes  # of the constructor, if it has run before
+
+
+class Request(NamedTuple):
+    number: int  # of the journaled call that the workers need next
+    step: int  # which the workers have committed
+    takes_call: bool
+    answered: int | None  # the key of the call whose answer follows
+    outcome: bytes  # of that call
+
+
+class Order(NamedTuple):
+    """A call for all workers. A journaled call's key is its number, and a read's is negative."""
+
+    key: int
+    outcome: bytes | memoryview = b""  # if the call is being replayed
+    call: bytes | memoryview = b""  # A void call is empty.
+
+    def pieces(self) -> list[bytes | memoryview]:
+        return [_ORDER.pack(self.key, len(self.outcome)), self.outcome, self.call]
+
+    @staticmethod
+    def of(data: bytes) -> Order:
+        key, size = _ORDER.unpack_from(data)
+        rest = memoryview(data)[_ORDER.size :]
+        return Order(key, rest[:size], rest[size:])
+
+
+class Link:
+    """A TCP connection that carries whole messages. Its errors are OSError and EOFError."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEP_ALIVE.items():
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        self._poll = select.poll()
+        self._poll.register(connection, select.POLLIN)
+
+    @staticmethod
+    def connect(description: str) -> Link:
+        """`description` is the value of VARIABLE."""
+        host, port, secret = description.split()
+        link = Link(socket.create_connection((host, int(port)), _HANDSHAKE_SECONDS))
+        link.authenticate(secret, answer_challenge, deliver_challenge)
+        return link
+
+    def authenticate(self, secret: str, *challenges: Callable[[Any, bytes], None]) -> None:
+        """Proves that both ends know the secret, with the HMAC handshake of `multiprocessing`."""
+        self._socket.settimeout(_HANDSHAKE_SECONDS)
+        try:
+            for challenge in challenges:
+                challenge(self, secret.encode())
+        except (AuthenticationError, AssertionError) as error:
+            self.close()
+            raise ConnectionError("the peer does not know the secret") from error
+        self._socket.settimeout(None)
+
+    def send_bytes(self, message: bytes) -> None:
+        self.send([message])
+
+    def send(self, *messages: Sequence[bytes | memoryview]) -> None:
+        """Sends messages, each of which is given in pieces."""
+        pieces: list[bytes | memoryview] = []
+        for message in messages:
+            pieces += _LENGTH.pack(sum(map(len, message))), *message
+        sent = self._socket.sendmsg(pieces)
+        for piece in pieces:
+            if sent < len(piece):
+                self._socket.sendall(memoryview(piece)[max(sent, 0) :])
+            sent -= len(piece)
+
+    def recv_bytes(self, maxlength: int | None = None) -> bytes:
+        (size,) = _LENGTH.unpack(self._read(_LENGTH.size))
+        if maxlength is not None and size > maxlength:
+            raise ConnectionError(f"a message of {size} bytes came before the authentication")
+        return self._read(size)
+
+    def _read(self, size: int) -> bytes:
+        pieces = []
+        while size:
+            pieces.append(self._socket.recv(size, socket.MSG_WAITALL))
+            if not pieces[-1]:
+                raise EOFError("the connection has ended")
+            size -= len(pieces[-1])
+        return b"".join(pieces)
+
+    def has_message(self, seconds: float) -> bool:
+        """Waits until a message begins, or the connection ends."""
+        return bool(self._poll.poll(seconds * 1000))
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+class Listener:
+    """Accepts links, and calls `serve` for each authenticated one on a thread of its own."""
+
+    def __init__(self, host: str, serve: Callable[[Link], None]) -> None:
+        self._serve = serve
+        self._secret = secrets.token_hex(32)
+        family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        self._socket = socket.create_server(address[:2], family=family, backlog=socket.SOMAXCONN)
+        self.description = f"{host} {self._socket.getsockname()[1]} {self._secret}"
+        threading.Thread(target=self._accept, name="replicated listener", daemon=True).start()
+
+    def _accept(self) -> None:
+        with self._socket:
+            while True:
+                try:
+                    connection, _ = self._socket.accept()
+                except ConnectionError:
+                    continue
+                except OSError:  # The listener has been closed.
+                    return
+                threading.Thread(target=self._run, args=(connection,), daemon=True).start()
+
+    def _run(self, connection: socket.socket) -> None:
+        with connection:
+            try:
+                link = Link(connection)
+                link.authenticate(self._secret, deliver_challenge, answer_challenge)
+                self._serve(link)
+            except (OSError, EOFError):
+                pass  # The same worker or the next leader repeats the request.
+
+    def close(self) -> None:
+        self._socket.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,218 @@
+"""Puts the calls of a replicated actor in order, and hands them to whichever worker leads."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+from concurrent.futures import Future, InvalidStateError
+from typing import Callable, NamedTuple
+
+from teson.actor import SupervisionError, services
+
+from .journal import DamagedJournal, Journal, Kind
+from .link import NO_CALL, WAIT_SECONDS, Order, Request
+from .pruning import Pruner
+
+_VOID = b""  # the outcome of a call that the workers skip
+
+
+class _Pending(NamedTuple):
+    """A call whose caller waits."""
+
+    answer: Future[bytes]
+    call: bytes  # Only a read, or a call that is the next to run, stays in memory.
+    after: int = 0  # A read follows all journaled calls before this number.
+
+
+class Sequencer:
+    """Any thread may call the methods. `on_failure` gets the reason why the actor cannot go on.
+
+    A call is synced to the journal before any worker sees it, and its outcome before its caller
+    gets the answer. So the workers can reach any answered state again, from any checkpoint."""
+
+    def __init__(self, journal: Journal, pruner: Pruner, on_failure: Callable[[str], None]) -> None:
+        self._journal = journal
+        self._pruner = pruner
+        self._on_failure = on_failure
+        self._changed = threading.Condition()
+        self._pending: dict[int, _Pending] = {}  # by key
+        self._reads: dict[int, _Pending] = {}  # the same, for the reads alone
+        self._read_keys = itertools.count(-1, -1)
+        # A new journal learns its first number from the workers, and these calls wait for that.
+        self._early: list[tuple[bytes, bool, Future[bytes]]] = []
+        self._needed = 0  # the number that the workers have last asked for
+        self._seen_end = journal.end  # No worker can have run a call from this number on.
+        self._running: int | None = None  # the key of the call that the workers have got
+        self._fatal: dict[int, str] = {}  # by key: why the job has failed within that call
+        self._failure: str | None = None
+
+    def submit(self, call: bytes, is_read: bool) -> Future[bytes]:
+        """Returns the future of the encoded answer."""
+        answer: Future[bytes] = Future()
+        with self._changed:
+            if self._journal.has_begun or self._failure:
+                self._accept(call, is_read, answer)
+            else:
+                self._early.append((call, is_read, answer))
+            self._changed.notify_all()
+        return answer
+
+    def _accept(self, call: bytes, is_read: bool, answer: Future[bytes]) -> None:
+        if self._failure:
+            _settle(answer, SupervisionError(self._failure))
+        elif is_read:
+            key = next(self._read_keys)
+            self._pending[key] = self._reads[key] = _Pending(answer, call, self._journal.end)
+        else:
+            try:
+                number = self._pruner.add_call(call)
+            except OSError as error:
+                problem = f"the journal in '{self._journal.folder}' cannot take this call"
+                _settle(answer, OSError(f"{problem}, so it has had no effect: {error}"))
+            except DamagedJournal as error:
+                self.fail(str(error))
+                _settle(answer, SupervisionError(str(error)))
+            else:
+                self._pending[number] = _Pending(answer, call if number == self._needed else b"")
+
+    def outcome_of_constructor(self) -> bytes:
+        with self._changed:
+            return self._journal.read(Kind.OUTCOME, 0) or b""
+
+    def exchange(self, request: Request, answer: bytes) -> Order:
+        """Takes the leader's answer to the last call, and waits a while for the next call."""
+        with self._changed:
+            try:
+                if not self._failure:
+                    self._take(request, answer)
+                if request.takes_call:
+                    self._changed.wait_for(lambda: self._next_key(request.number), WAIT_SECONDS)
+                    if key := self._next_key(request.number):
+                        return self._order(key)
+            except DamagedJournal as error:
+                self.fail(str(error))
+            except OSError as error:
+                self.fail(f"cannot use the journal in '{self._journal.folder}': {error}")
+            return Order(NO_CALL)
+
+    def _take(self, request: Request, answer: bytes) -> None:
+        journal = self._journal
+        if not journal.has_begun:
+            self._begin(request.number)
+        if not journal.first <= request.number <= self._seen_end:
+            self.fail(
+                f"the workers' state continues with call {request.number}, but the journal in "
+                f"'{journal.folder}' has only calls {journal.first} to {self._seen_end - 1}. To go "
+                "on from that state and lose the later calls, move the journal away"
+            )
+            return
+        if (key := request.answered) is not None:
+            is_kept = key >= journal.first or (key == 0 and journal.first == 1)
+            if is_kept and not journal.has(Kind.OUTCOME, key):
+                journal.add_outcome(key, request.outcome)
+            self._finish(key, answer)
+        # A checkpoint can have a call whose answer never arrived.
+        for number in range(max(self._needed, journal.first), request.number):
+            if number in self._pending:
+                lost = RuntimeError("the call has taken effect, but its answer was lost")
+                self._finish(number, lost)
+        self._needed = request.number
+        self._pruner.note(request.step, request.number)
+        self._changed.notify_all()
+
+    def _begin(self, number: int) -> None:
+        self._journal.begin_segment(number)
+        self._needed = self._seen_end = number
+        if number > 1:
+            services.warn(
+                f"'{self._journal.folder}' has no journal, so the actor goes on from its newest "
+                f"checkpoint. Any call after call {number - 1} is lost"
+            )
+        while self._early:
+            self._accept(*self._early.pop(0))
+
+    def _next_key(self, number: int) -> int:
+        if self._failure:
+            return NO_CALL
+        for key, read in itertools.islice(self._reads.items(), 1):
+            if read.after <= number:
+                return key
+        return number if number < self._journal.end else NO_CALL
+
+    def _order(self, key: int) -> Order:
+        if key < 0:
+            self._running = key
+            return Order(key, call=self._reads[key].call)
+        self._seen_end = max(self._seen_end, key + 1)
+        # Only now is it certain that no checkpoint has the effect of a fatal call.
+        if (reason := self._fatal.pop(key, None)) and not self._journal.has(Kind.OUTCOME, key):
+            self._journal.add_outcome(key, _VOID)
+            self._finish(key, _void(reason))
+        outcome = self._journal.read(Kind.OUTCOME, key)
+        if outcome == _VOID:
+            return Order(key)
+        self._running = key
+        call = self._pending[key].call if key in self._pending else b""
+        return Order(key, outcome or b"", call or self._journal.read(Kind.CALL, key) or b"")
+
+    def _finish(self, key: int, result: bytes | Exception) -> None:
+        if self._running == key:
+            self._running = None
+        self._reads.pop(key, None)
+        if pending := self._pending.pop(key, None):
+            _settle(pending.answer, result)
+
+    def blame_running_call(self, reason: str) -> bool:
+        """The job has failed. Returns whether an unanswered call was running, which is left out.
+
+        Each call is blamed at most once, so a job that keeps failing does not restart for ever."""
+        with self._changed:
+            key, self._running = self._running, None
+            if key is None or self._journal.has(Kind.OUTCOME, key):
+                return False
+            if key not in self._pending:  # Its caller was an earlier program.
+                services.warn(f"call {key} is left out, since the job has failed in it: {reason}")
+            if key < 0:
+                self._finish(key, _void(reason))
+            else:
+                self._fatal[key] = reason
+            return True
+
+    def forget_running_call(self) -> None:
+        """The job has been stopped or killed, which is no fault of the running call."""
+        with self._changed:
+            self._running = None
+
+    def wait_until_idle(self) -> None:
+        """Waits until all calls have been answered, or the actor has failed."""
+        with self._changed:
+            self._changed.wait_for(lambda: not (self._pending or self._early))
+
+    def fail(self, reason: str) -> None:
+        with self._changed:
+            if not self._failure:
+                self._on_failure(reason)
+            self.end(reason)
+
+    def end(self, reason: str) -> None:
+        """Refuses all calls from now on, and no longer touches the journal."""
+        with self._changed:
+            self._failure = self._failure or reason
+            for key in list(self._pending):
+                self._finish(key, SupervisionError(self._failure))
+            while self._early:
+                self._accept(*self._early.pop())
+            self._changed.notify_all()
+
+
+def _void(reason: str) -> RuntimeError:
+    return RuntimeError(f"the call has had no effect, since the job has failed in it: {reason}")
+
+
+def _settle(answer: Future[bytes], result: bytes | Exception) -> None:
+    with contextlib.suppress(InvalidStateError):  # The front is stopping, and has cancelled it.
+        if isinstance(result, Exception):
+            answer.set_exception(result)
+        else:
+            answer.set_result(result)

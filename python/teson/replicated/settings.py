@@ -1,0 +1,66 @@
+"""The arguments of `spawn_replicated` that describe the job."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from teson.actor import HostMesh
+
+_JOURNAL_BYTES_MIN = 1 << 20
+_ENDS_THE_JOB = "the program decides when the actor ends"
+_LOSES_CALLS = "the journal would not match; use a new run_dir"
+# These options of `teson launch` do not fit an actor, for the given reasons.
+_REFUSED_OPTIONS = {
+    "--run-dir": "give run_dir=",
+    "--replicas": "give replicas=",
+    "--shards": "give shards=",
+    "--steps": _ENDS_THE_JOB,
+    "--time": _ENDS_THE_JOB,
+    "--check": _ENDS_THE_JOB,
+    "--dry-run": _ENDS_THE_JOB,
+    "--start-anew": _LOSES_CALLS,
+    "--rewind": _LOSES_CALLS,
+}
+
+
+@dataclasses.dataclass
+class Settings:
+    name: str
+    hosts: HostMesh
+    run_dir: str
+    replicas: int
+    shards: int
+    options: Sequence[str]
+    journal_bytes_max: int
+
+    def __post_init__(self) -> None:
+        if "://" in self.run_dir:
+            raise ValueError(f"run_dir: the journal needs a file system, found {self.run_dir!r}")
+        self.run_dir = os.path.abspath(self.run_dir)
+        for name, least in {
+            "replicas": 1,
+            "shards": 1,
+            "journal_bytes_max": _JOURNAL_BYTES_MIN,
+        }.items():
+            value = getattr(self, name)
+            if type(value) is not int or value < least:
+                raise ValueError(f"{name}: expected an int of at least {least:,}, found {value!r}")
+        if isinstance(self.options, str) or not all(isinstance(x, str) for x in self.options):
+            raise TypeError(f"options: expected a list of strings, found {self.options!r}")
+        for word in self.options:
+            option = word.partition("=")[0]
+            if option in _REFUSED_OPTIONS:
+                raise ValueError(f"options: {option} is not allowed: {_REFUSED_OPTIONS[option]}")
+
+    @property
+    def checkpoints(self) -> Path:
+        """The folder in which the job's checkpoints appear."""
+        folder = Path(self.run_dir, "checkpoints")
+        for word in self.options:
+            key, _, value = word.removeprefix("--set=").partition("=")
+            if key.strip() == "checkpoint.dir":
+                folder = Path(value.strip("\"' "))
+        return folder

@@ -1,0 +1,234 @@
+"""A replicated actor's calls take effect once, and its errors are those of any actor."""
+
+import os
+import shutil
+import signal
+import time
+
+import pytest
+import torch
+from harness import HANG_SECONDS, wait_until
+from learners import (
+    BadSample,
+    Learner,
+    Sample,
+    batches,
+    checkpoints,
+    events,
+    hash_of,
+    job_processes,
+    kill_job,
+    lines,
+    wait_for_events,
+)
+
+from teson.actor import Actor, ActorError, SupervisionError, endpoint
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
+
+MESHES = [(1, 1), (2, 1), (1, 2), (2, 2)]
+
+
+def call(method, *args, **keywords):
+    return method.call_one(*args, **keywords).get(HANG_SECONDS)
+
+
+def error_of(method, *args, **keywords):
+    with pytest.raises(ActorError) as caught:
+        call(method, *args, **keywords)
+    return caught.value
+
+
+def plain_weights(*seeds):
+    """Trains the same model in a loop that does not use Tesón."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
+    for seed in seeds:
+        for item in batches(seed):
+            (model(item) - item.sum(1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize(("replicas", "shards"), MESHES)
+def test_errors_reach_the_caller_and_leave_no_part_of_a_step(case, spawn, replicas, shards):
+    learner = spawn(Learner, replicas=replicas, shards=shards)
+    call(learner.update, batches(1))
+
+    error = error_of(learner.fail)
+    assert type(error.exception) is KeyError and error.exception.args == ("no such prompt",)
+    assert 'raise KeyError("no such prompt")' in str(error)
+    for index in range(4):
+        items = batches(2)
+        items[index] = index
+        error = error_of(learner.update, items)
+        assert f"sample {index} is bad" in str(error) and "in backward" in str(error)
+        assert type(error.exception) in (BadSample, ValueError)
+    assert "after the step" in str(error_of(learner.update, batches(2), fails_after_step=True))
+    assert "arguments[0]['f'] (function)" in str(error_of(learner.note, {"f": lambda: 0}))
+    assert "read-only" in str(error_of(learner.update_in_read))
+
+    call(learner.update, batches(3))
+    torch.testing.assert_close(call(learner.weights), plain_weights(1, 3))
+    # The microbatches of the failed steps do not count, but those of the completed step do.
+    assert call(learner.state)["microbatches"] == 12
+    assert not events(case.folder / "run", "failure")
+
+
+def test_the_class_also_runs_in_plain_python():
+    learner = Learner()
+    for seed in (1, 3):
+        learner.update(batches(seed))
+    torch.testing.assert_close(learner.weights(), plain_weights(1, 3))
+
+
+@pytest.mark.parametrize(("replicas", "shards"), [(2, 1), (1, 2)])
+def test_a_read_changes_no_later_result(case, spawn, replicas, shards):
+    def results(name, reads):
+        learner = spawn(Learner, run_dir=case.folder / name, replicas=replicas, shards=shards)
+        found = []
+        for seed in range(2):
+            evaluations = [call(learner.untidy_evaluation) for _ in range(reads)]
+            assert evaluations == evaluations[:1] * reads
+            assert all(len(values) == 8 for values, _ in evaluations)
+            found += call(learner.update, batches(seed)), call(learner.draw)
+        found += call(learner.state), call(learner.is_training), call(learner.untidy_evaluation)
+        learner.stop().get()
+        return found
+
+    undisturbed = results("without", 0)
+    assert undisturbed[-3]["reads"] == 0 and undisturbed[-2] is True
+    assert results("with", 3) == undisturbed
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_attributes_and_clocks_and_passing_errors_survive_the_job(case, spawn, has_checkpoint):
+    learner = spawn(Learner, replicas=2)
+    inputs = case.folder / "inputs.json"
+    call(learner.hold, Sample(torch.ones(3), 0.5))
+    stamp = call(learner.stamp)
+    error = error_of(learner.update, [*batches(5, 3), str(inputs)])
+    assert type(error.exception) is FileNotFoundError and "inputs.json" in str(error.exception)
+    inputs.write_text(str([[1.0] * 8]))  # A replay would now get through that step.
+    call(learner.update, batches(1))
+    if has_checkpoint:
+        os.kill(job_processes(case)[0][0], signal.SIGUSR1)
+        wait_until(lambda: checkpoints(case.folder / "run"), 30, lambda: "no checkpoint")
+    call(learner.hold, Sample(torch.ones(2)))
+    before = hash_of(call(learner.weights))
+
+    kill_job(case)
+    call(learner.hold, Sample(torch.ones(1)))
+    held = [(3, 0.5), (2, 1), (1, 1)]
+    expected = dict(log=[stamp], held=held, total=100 + 101 + 102, microbatches=4, reads=0)
+    assert call(learner.state) == expected
+    assert hash_of(call(learner.weights)) == before
+    torch.testing.assert_close(call(learner.weights), plain_weights(1))
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("keep_function", "`self.callback`, which cannot be saved"),
+        ("overwrite", "which cannot be undone"),
+        ("diverge", "whether the endpoint has raised"),
+        ("crash", "SIGSEGV"),
+    ],
+)
+def test_a_call_that_ends_the_job_has_no_effect(case, spawn, faults, name, words):
+    learner = spawn(Learner, replicas=2, sets=["cluster.min_replicas=2"])
+    call(learner.note, 1)
+    call(learner.update, batches(1))
+    failing = getattr(learner, name).call_one()
+    later = learner.note.call_one(2)
+    with pytest.raises(ActorError, match="has had no effect") as caught:
+        failing.get(HANG_SECONDS)
+    assert words in str(caught.value)
+    assert later.get(HANG_SECONDS) == 2
+    kill_job(case)
+    assert call(learner.state)["log"] == [1, 2]
+    torch.testing.assert_close(call(learner.weights), plain_weights(1))
+    assert faults.empty()
+
+
+def test_a_replay_with_other_arguments_fails_the_actor_and_loses_nothing(case, spawn, faults):
+    learner = spawn(Learner, 0)
+    call(learner.update, batches(1))
+    learner.stop().get()
+    shutil.rmtree(case.folder / "run/checkpoints")
+
+    with pytest.raises((ActorError, SupervisionError), match="has given another gradient"):
+        call(spawn(Learner, 1).state)
+    assert "call 1 (update)" in faults.get(timeout=HANG_SECONDS).cause
+    wait_until(lambda: job_processes(case) == ([], []), 30, lambda: job_processes(case))
+    torch.testing.assert_close(call(spawn(Learner, 0).weights), plain_weights(1))
+
+
+def test_a_failing_constructor_is_reported_to_the_owner(spawn, faults):
+    spawn(Learner, "no seed")
+    assert "no seed" in faults.get(timeout=HANG_SECONDS).cause
+
+
+def test_an_idle_actor_admits_a_replacement_and_saves(case, spawn):
+    run = case.folder / "run"
+    learner = spawn(Learner, replicas=2, sets=["cluster.min_replicas=1"])
+    call(learner.update, batches(1))
+    call(learner.note, "after the last step")
+    for rejoins in (1, 2):  # The second kill leaves only the first replacement.
+        _, workers = job_processes(case)
+        os.kill(workers[0], signal.SIGKILL)
+        wait_for_events(run, "rejoin", rejoins)
+    assert not events(run, "resumed")
+    steps = len(lines(run, "metrics.jsonl"))
+    time.sleep(3)
+    assert len(lines(run, "metrics.jsonl")) == steps <= 12
+
+    learner.stop().get()
+    assert checkpoints(run)
+    shutil.rmtree(run / "journal")  # The checkpoint alone must have the last call.
+    resumed = spawn(Learner)
+    assert call(resumed.state)["log"] == ["after the last step"]
+    torch.testing.assert_close(call(resumed.weights), plain_weights(1))
+
+
+def resident_bytes(pid):
+    with open(f"/proc/{pid}/statm") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+@pytest.mark.cold
+def test_memory_and_the_journal_stay_flat_over_large_calls_without_a_step(case, spawn):
+    limit = 1 << 30
+    learner = spawn(Learner, replicas=2, journal_bytes_max=limit)
+    tensor = torch.zeros(2_500_000)
+
+    def memory_after(calls):
+        for _ in range(calls):
+            assert call(learner.swallow, tensor) == len(tensor)
+        return [resident_bytes(pid) for pid in (os.getpid(), *job_processes(case)[1][:2])]
+
+    early, late = memory_after(100), memory_after(900)
+    print("resident MB:", [each >> 20 for each in early], [each >> 20 for each in late])
+    assert all(after < before + 10 * tensor.nbytes for before, after in zip(early, late))
+    assert sum(each.stat().st_size for each in (case.folder / "run/journal").iterdir()) < limit
+    call(learner.note, "last")
+    kill_job(case)
+    assert call(learner.state)["log"] == ["last"]
+
+
+def test_what_cannot_work_is_refused_at_the_spawn(spawn):
+    class Asynchronous(Actor):
+        @endpoint
+        async def wait(self):
+            pass
+
+    with pytest.raises(TypeError, match=r"Asynchronous\.wait is async"):
+        spawn(Asynchronous)
+    with pytest.raises(ValueError, match="--start-anew is not allowed"):
+        spawn(Learner, options=["--start-anew"])
+    with pytest.raises(ValueError, match="needs a file system"):
+        spawn(Learner, run_dir="s3://bucket/run")
+    with pytest.raises(ValueError, match="replicas: expected"):
+        spawn(Learner, replicas=0)

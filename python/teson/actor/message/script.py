@@ -52,6 +52,8 @@ class Outline(NamedTuple):
 program = Program({})
 # Code is loaded under this lock, since torch breaks if two threads import its parts at once.
 loading = threading.RLock()
+is_adopted = False  # True in a proc, and in a worker of a replicated actor.
+_is_captured = False
 _needs_import = False
 _imported: types.ModuleType | None = None  # the script; runpy may replace it in sys.modules
 _importer: int | None = None
@@ -70,7 +72,8 @@ def _keep_source(path: str) -> None:
 
 def capture() -> None:
     """Records the program in the main process, when its first mesh is made."""
-    global program
+    global program, _is_captured
+    _is_captured = True
     path = main_path()
     _keep_source(path)
     if path not in program.sources or path.endswith(".pyc"):
@@ -94,9 +97,10 @@ def capture() -> None:
 
 def adopt(captured: Program) -> None:
     """Installs the program's source in a proc. Later calls do nothing."""
-    global program, _needs_import
-    if captured.sources and not program.sources:
+    global program, is_adopted, _needs_import
+    if captured.sources and not (_is_captured or is_adopted):
         program = captured
+        is_adopted = True
         _needs_import = bool(program.path)
         sys.meta_path.insert(sys.meta_path.index(importlib.machinery.PathFinder), _Finder)
         for path, source in program.sources.items():  # for tracebacks, inspect and Triton

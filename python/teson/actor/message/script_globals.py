@@ -234,7 +234,7 @@ def _record(examined: dict[str, _Pickled]) -> None:
 
 def _pack(name: str) -> tuple[int, bytes]:
     """Returns the highest version and the pickle of the globals that a class or function uses."""
-    is_main = services.own_proc == services.MAIN_PROC
+    is_main = _is_main_process()
     if name in _packed and not is_main:
         return _packed[name]
     paths = [name]
@@ -274,8 +274,12 @@ def _equals(path: str, sent: _Global) -> bool:
     return False
 
 
+def _is_main_process() -> bool:
+    return services.own_proc == services.MAIN_PROC and not script.is_adopted
+
+
 def _definition(name: str, version: int, packed: bytes, problem: str) -> object:
-    if services.own_proc != services.MAIN_PROC and version > _applied.get(name, -1):
+    if not _is_main_process() and version > _applied.get(name, -1):
         with script.loading:
             script.ensure_imported()
             if script.program.path:

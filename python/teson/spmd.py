@@ -11,6 +11,7 @@ from teson.actor import Actor, ProcMesh, context, endpoint, services
 from teson.actor.actor_mesh import agents, controller
 from teson.actor.future import in_thread
 from teson.actor.proc_mesh import result_of
+from teson.actor.process import own_address
 
 __all__ = ["SPMDActor", "setup_torch_elastic_env", "setup_torch_elastic_env_async"]
 
@@ -77,12 +78,10 @@ class SPMDActor(Actor):
 
 def _free_address() -> tuple[str, int]:
     """Returns this host's address on the route to the main program, with a free port."""
-    main = result_of(controller().address.call_one())
-    family, kind, _, _, address = socket.getaddrinfo(main, 1, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind) as route, socket.socket(family) as port:
-        route.connect(address)  # This sends nothing.
+    family, address = own_address()
+    with socket.socket(family) as port:
         port.bind(("", 0))
-        return route.getsockname()[0], port.getsockname()[1]
+        return address, port.getsockname()[1]
 
 
 def _set_own_variables(address: str, port: int) -> None:

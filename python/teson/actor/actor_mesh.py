@@ -8,7 +8,7 @@ import pickle
 import random
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, Callable, ClassVar, Generic, TypeVar
 
 from . import native, services
 from .errors import ActorError, SupervisionError
@@ -26,7 +26,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 # Endpoints are addressed by index. These built-in endpoints come first, and then the user's.
-BUILT_IN = ("__init__", "__supervise__", "__fail__")
+BUILT_IN = ("__init__", "__supervise__", "__fail__", "__apply__")
 # A user's endpoint may have one of these names, and then hides the mesh's member of that name.
 YIELDING = frozenset({"flatten", "initialized", "rename", "split", "stop"})
 # `choose` must not advance a generator that the user has seeded.
@@ -89,6 +89,11 @@ class ActorMesh(Mesh):
         procs = [self._procs[rank] for rank in self._region.ranks()]
         return agents(procs).stop_actor._call_survivors(self._actor)
 
+    def _apply(self, function: Callable[..., R], /, *args: object) -> Future[R]:
+        """Runs `function(actor, *args)` as a message of the mesh's only actor."""
+        endpoint: Endpoint[..., R] = Endpoint(self, "__apply__")
+        return endpoint.call_one(function, *args)
+
     def __repr__(self) -> str:
         return f"ActorMesh({self._name!r}, {self.sizes})"
 
@@ -102,7 +107,7 @@ class Endpoint(Generic[P, R]):
         self._program = mesh._program
         self._whole = Region.whole(mesh.sizes)
         self._procs = [mesh._procs[rank] for rank in mesh._region.ranks()]
-        self._address = mesh._actor, len(BUILT_IN) + mesh._endpoints.index(name)
+        self._address = mesh._actor, (BUILT_IN + mesh._endpoints).index(name)
         self._target = native.target(self._procs, *self._address)
         self._part = pickle.dumps(tuple(mesh._region))
         self._empty_call = encode_call(self._name, self._part, (), {})

@@ -21,7 +21,7 @@ from .arrays import MEMORY, Message
 from .errors import MeshFailure, Raised, SupervisionError
 from .message import script
 
-_INIT, _SUPERVISE, _FAIL = range(len(BUILT_IN))
+_INIT, _SUPERVISE, _FAIL, _APPLY = range(len(BUILT_IN))
 _GIL_STATE_LOCKED = 0
 
 hosted: dict[int, HostedActor] = {}
@@ -46,6 +46,7 @@ class HostedActor:
         self._methods: dict[int, Callable[..., Any]] = {
             _INIT: self._construct,
             _SUPERVISE: self._supervise,
+            _APPLY: lambda function, *args: function(self._object, *args),
         }
         self._object: Any = None
         self._failure: str | None = None

@@ -14,6 +14,7 @@ import os
 import pathlib
 import pickle
 import secrets
+import socket
 import sys
 import threading
 import time
@@ -91,6 +92,15 @@ def _named_actor(name: str, cls: type[Actor], args: Any, kwargs: Any) -> Actor:
         if name not in _named:
             _named[name] = this_proc().spawn(name, cls, *args, **kwargs)
         return _named[name]
+
+
+def own_address() -> tuple[socket.AddressFamily, str]:
+    """Returns this host's address on the route to the main program."""
+    main = result_of(controller().address.call_one())
+    family, kind, _, _, address = socket.getaddrinfo(main, 1, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, kind) as route:
+        route.connect(address)  # This sends nothing.
+        return family, route.getsockname()[0]
 
 
 def shutdown_context() -> Future[None]:

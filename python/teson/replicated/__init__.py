@@ -11,4 +11,10 @@ The manual is docs/guides/replicated_actors.md. A call takes this way:
 
 The workers' state has the number of the next call. So workers that resume from a checkpoint simply
 ask for the calls that came after it.
+
+Weights do not take this way: weights/ moves them from the leader straight to other actors.
 """
+
+from .weights import pull_weights
+
+__all__ = ["pull_weights"]

@@ -20,9 +20,11 @@ from teson.launch.step.runner import StepRunner
 from .changes import ChangeWatch
 from .link import Greeting, Order
 from .state import ActorState
+from .weights.protocol import ENDPOINT
+from .weights.sender import send_from_leader
 
 # Every replicated actor has these read-only endpoints. Each takes the user's object first.
-BUILT_IN: dict[str, Callable[..., object]] = {}
+BUILT_IN: dict[str, Callable[..., object]] = {ENDPOINT: send_from_leader}
 _SEEDING_BYTES = 4096
 
 

@@ -19,6 +19,7 @@ from .pruning import Pruner
 from .sequencer import Sequencer
 from .settings import Settings
 from .training_job import TrainingJob
+from .weights.protocol import ENDPOINT
 
 # When the program ends, the job gets this long to save. Then it finishes without the program.
 _EXIT_SECONDS = 3.0
@@ -26,7 +27,7 @@ _EXIT_SECONDS = 3.0
 
 def spawn(settings: Settings, cls: type, args: tuple[object, ...], kwargs: dict[str, Any]) -> Any:
     """Implements `HostMesh.spawn_replicated`."""
-    forwards = {}
+    forwards = {ENDPOINT: _forward(ENDPOINT, is_read=True)}
     for name in endpoints_of(cls):
         method = getattr(cls, name)
         if inspect.iscoroutinefunction(method) or method.takes_response_port:

@@ -85,9 +85,14 @@ class Link:
         link.authenticate(secret, answer_challenge, deliver_challenge)
         return link
 
-    def authenticate(self, secret: str, *challenges: Callable[[Any, bytes], None]) -> None:
+    def authenticate(
+        self,
+        secret: str,
+        *challenges: Callable[[Any, bytes], None],
+        seconds: float = _HANDSHAKE_SECONDS,
+    ) -> None:
         """Proves that both ends know the secret, with the HMAC handshake of `multiprocessing`."""
-        self._socket.settimeout(_HANDSHAKE_SECONDS)
+        self._socket.settimeout(seconds)
         try:
             for challenge in challenges:
                 challenge(self, secret.encode())

@@ -32,7 +32,7 @@ done
   # teson-worker links the real NCCL and NVTX, which would precede the stand-ins. These pass on any arguments.
   echo '#include <dlfcn.h>'
   echo 'typedef struct { char bytes[128]; } Id;'
-  for name in nccl{GetUniqueId,Comm{InitRankConfig,GetAsyncError,Abort},Group{Start,End},Send,Recv,AllGather} nvtxRange{PushA,Pop}; do
+  for name in nccl{GetUniqueId,Comm{InitRankConfig,GetAsyncError,Abort},Group{Start,End},Send,Recv,AllGather,Broadcast} nvtxRange{PushA,Pop}; do
     echo "int $name(long a, long b, long c, long d, long e, long f, Id id) {
       static __typeof__($name)* call;
       if (!call) call = dlsym(dlopen(\"libmock_operators.so\", RTLD_NOW), \"$name\");

@@ -49,4 +49,24 @@ int ncclAllGather(const void* own, void* all, std::size_t bytes, int type, void*
 int ncclGroupEnd() {
   return ++mock_cuda_counts.nccl_groups, stand_in_group_end();
 }
+// In place, as sends from the root.
+int ncclBroadcast(const void* data, void* copy, std::size_t bytes, int type, int root, void* comm,
+                  std::uintptr_t on) {
+  int rank = 0, ranks = 0;
+  const int checked = [&] {
+    const Locked<NcclState> state;
+    return state->result_of([&] {
+      rank = state->find(comm).communicator.rank();
+      ranks = state->find(comm).communicator.ranks();
+      TORCH_CHECK(data == copy, "the stand-in's ncclBroadcast works only in place");
+      return NcclApi::success;
+    });
+  }();
+  if (checked != NcclApi::success) return checked;
+  ncclGroupStart();
+  if (rank != root) ncclRecv(copy, bytes, type, root, comm, on);
+  for (int peer = 0; rank == root && peer < ranks; ++peer)
+    if (peer != root) ncclSend(data, bytes, type, peer, comm, on);
+  return ncclGroupEnd();
+}
 }

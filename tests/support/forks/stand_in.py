@@ -26,11 +26,12 @@ READ_AT_IMPORT = re.compile(
 
 
 def program_that_needs_torch():
-    """Returns the command's arguments if it is a script, a worker or the helper of a job."""
+    """Returns the command's arguments if it is a script, a worker, a proc or the helper of a job."""
     words = getattr(sys, "orig_argv", [])[1:]
     if words[:1] == ["-u"]:
         del words[0]
-    is_ours = re.match(r"-m teson\.\S*worker|-c .* teson\.prepare\.server ", " ".join(words))
+    ours = r"-m teson\.\S*worker|-c .* teson\.(prepare\.server|actor\.process) "
+    is_ours = re.match(ours, " ".join(words))
     return words if is_ours or (words and words[0].endswith(".py")) else None
 
 

@@ -1,0 +1,58 @@
+"""What a generator and a learner tell each other. The main program imports this, without torch.
+
+On a connection, the learner sends an `Offer`, then a `Header` for each tensor, and then None. A
+tensor's bytes follow its header, unless they are broadcast.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+# Every replicated actor has this read-only endpoint.
+ENDPOINT = "_send_weights"
+
+
+class Held(NamedTuple):
+    """One tensor that a generator has."""
+
+    dtype: str
+    checksum: int
+
+
+class Request(NamedTuple):
+    host: str
+    port: int
+    secret: str  # of this one connection
+    patience: float  # for how many seconds either side may be silent
+    held: dict[str, Held] | None  # by name; None if the generator loads through a function
+    gpu: str | None  # identifies the GPU among all hosts, if the generator can join a broadcast
+    communicator: bytes | None  # the id of the one that the generator has from its last broadcast
+
+
+class Status(enum.Enum):
+    """The learner's answer to a request."""
+
+    SENT = "sent"  # The tensors may still be on their way.
+    BUSY = "busy"  # Other generators have yet to take too many bytes.
+    BROKEN = "broken"  # The broadcast has failed.
+
+
+class Seat(NamedTuple):
+    """A generator's place in a broadcast. The learner has rank 0."""
+
+    communicator: bytes
+    rank: int
+    ranks: int
+
+
+class Offer(NamedTuple):
+    step: int | None
+    shapes: dict[str, tuple[int, ...]]  # of all the module's tensors, also of those that stay
+    seat: Seat | None
+
+
+class Header(NamedTuple):
+    name: str
+    dtype: str
+    checksum: int | None  # of a broadcast, since an aborted one can deliver garbage

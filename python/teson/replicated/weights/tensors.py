@@ -1,0 +1,63 @@
+"""A module's tensors, as both ends of a transfer see them."""
+
+from __future__ import annotations
+
+import functools
+import os
+import zlib
+from collections.abc import Iterable
+
+import torch
+
+from teson.actor.arrays import MEMORY
+
+_WORDS_PER_PART = 1 << 18
+
+
+def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the parameters and persistent buffers, under the names of the state_dict."""
+    state = module.state_dict(keep_vars=True)
+    return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
+
+
+def name_of(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def memory_of(tensor: torch.Tensor) -> memoryview:
+    """Views a contiguous CPU tensor, which the caller must keep alive."""
+    return MEMORY[tensor.data_ptr() : tensor.data_ptr() + tensor.nbytes]
+
+
+def checksum(tensor: torch.Tensor) -> int:
+    """Hashes the tensor's bytes on its own device. CPUs and GPUs give the same result."""
+    data = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    if len(data) % 8 or data.storage_offset() % 8:
+        data = torch.cat([data, data.new_zeros(-len(data) % 8)])
+    if not len(data):
+        return 0
+    factors = _factors(data.device)
+    parts = data.view(torch.int64).split(_WORDS_PER_PART)
+    sums = torch.stack([(part * factors[: len(part)]).sum() for part in parts])
+    return zlib.crc32(repr(sums.tolist()).encode())
+
+
+@functools.cache
+def _factors(device: torch.device) -> torch.Tensor:
+    """Returns odd pseudo-random numbers. In a plain sum, small updates could cancel each other."""
+    numbers = torch.arange(1, _WORDS_PER_PART + 1, device="cpu")
+    for multiplier in (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D):
+        numbers *= multiplier
+        numbers ^= numbers >> 29
+    return (numbers | 1).to(device)
+
+
+def gpu_among(devices: Iterable[torch.device]) -> torch.device | None:
+    """Returns the first GPU, unless the user has turned NCCL off."""
+    if os.environ.get("TESON_HOST_STAGING") == "1":
+        return None
+    return next((device for device in devices if device.type == "cuda"), None)
+
+
+def identity_of(gpu: torch.device) -> str:
+    return f"{os.uname().nodename} {torch.cuda.get_device_properties(gpu).uuid}"

@@ -1,0 +1,60 @@
+"""pull_weights, from ordinary and replicated learners. scripts/pulling.py has the checks."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import on_mock_gpus
+import pytest
+from actor_programs import finish, start
+from harness import HANG_SECONDS, SOURCE
+
+from teson.replicated.weights.connection import Connection
+from teson.replicated.weights.protocol import Request
+
+PROGRAM = SOURCE / "tests/replicated/scripts/pulling.py"
+CHECKS = [
+    "each_pull_is_one_whole_version",
+    "frozen_tensors_travel_only_if_they_differ",
+    "a_function_gets_what_trains_and_the_buffers",
+    "mistakes_are_named",
+    "a_group_gets_one_step_and_outlives_a_member",
+    "a_frozen_generator_does_not_stall_the_learner",
+    "the_leader_dies_in_a_transfer",
+]
+
+
+def check(case, learner, device, checks, env=()):
+    run = start(case, PROGRAM, learner, device, *checks, env={"OMP_NUM_THREADS": "1", **dict(env)})
+    text = finish(case, run, seconds=300)
+    assert text.count("passed:") == len(checks), text
+    return text
+
+
+@pytest.mark.soak
+@pytest.mark.forks("torch")
+@pytest.mark.parametrize("learner", ["ordinary", "1x1", "2x2"])
+def test_over_tcp(case, learner):
+    check(case, learner, "cpu", CHECKS)
+
+
+@pytest.mark.soak
+@pytest.mark.forks("torch")
+def test_the_leaders_copies_are_bounded(case):
+    check(case, "ordinary", "cpu", ["a_backlog_delays_other_generators"])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("learner", ["ordinary", "2x2"])
+def test_by_broadcast_on_mock_gpus(case, learner):
+    variables = on_mock_gpus.environment(gpus=8) | {"TESON_PYTHON": str(on_mock_gpus.PYTHON)}
+    assert "corruption" not in check(case, learner, "cuda", CHECKS, variables)
+
+
+def test_both_sides_must_know_the_secret():
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        request = Request(*listener.getsockname(), "right", HANG_SECONDS, None, None, None)
+        accepted = pool.submit(Connection.accept, listener, request)
+        with pytest.raises(ConnectionError, match="does not know the secret"):
+            Connection.to(request._replace(secret="wrong"), HANG_SECONDS)
+        with pytest.raises(ConnectionError, match="does not know the secret"):
+            accepted.result()

@@ -196,6 +196,35 @@ def test_nodes_are_lost_in_turn_under_slurm(case, command):
     assert_undisturbed_weights(case, run, command)
 
 
+def test_the_manuals_batch_file_outlives_its_first_node(case):
+    run = write_node_script(case, "launch", "127.0.0.1", "lo")
+    page = (SOURCE / "docs/guides/takeover.md").read_text()
+    lines = "\n".join(re.findall(r"(?m)^    (.*)", page))
+    sets = " ".join(f"--set={each}" for each in OWN_WORKERS)
+    for shown, here in {
+        "--nodes=17": "--nodes=3",
+        "--nodes 16": f"--nodes 2 --health ignore {sets}",
+        "/shared/run": "./run",
+        "$(hostname)": "127.0.0.1",
+        "train.py": "loop.py",
+        "teson ": f"{TESON.absolute()} ",
+    }.items():
+        assert shown in lines
+        lines = lines.replace(shown, here)
+    (case.folder / "job.sbatch").write_text(f"#!/bin/bash\n{lines}\n")
+    variables = [f"{name}={value}" for name, value in environment().items() - os.environ.items()]
+    with Slurm(3, case.folder) as slurm:
+        options = [f"--chdir={case.folder}", f"--output={run.output}"]
+        slurm.run("env", *variables, "sbatch", *options, case.folder / "job.sbatch")
+        train_on(run, sessions=1)
+        slurm.kill_node("n1")
+        train_on(run, sessions=2)
+        (case.folder / "hold").unlink()
+        wait_until((run.folder / "summary.json").exists, 60, lambda: output_of(run))
+        wait_for_release(slurm, run)
+    assert_undisturbed_weights(case, run, "launch")
+
+
 def test_without_a_spare_the_job_of_a_lost_batch_host_is_requeued(case):
     run = write_node_script(case, "torchrun", "127.0.0.1", "lo")
     script = case.folder / "node.sh"

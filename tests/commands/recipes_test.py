@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 from harness import SOURCE, TESON
-from interpreter import needs_python, needs_transformers
+from interpreter import needs, needs_python, needs_transformers
 from operating import enter_checkout, shell
 from torchrunning import free_port
 
@@ -47,6 +47,10 @@ def recipes():
         prose = re.sub(r"(?ms)^```.*?^```$", "", page.read_text(encoding="utf-8"))
         for command in COMMAND.findall(prose):
             yield Recipe(page.stem, " ".join(command.replace("\\\n", "").split()))
+
+
+def blocks_of(page, language):
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", page.read_text(encoding="utf-8"))
 
 
 def is_runnable(recipe):
@@ -92,6 +96,38 @@ def test_each_command_has_only_options_and_keys_that_exist():
 def test_a_wrong_option_or_key_would_be_found():
     words = "job.toml --steps 2 --step=2 --set cluster.shards=2 --set train.shards=2".split()
     assert list(unknown_words("train", *words)) == ["--step", "train.shards"]
+
+
+def test_each_piece_of_toml_is_a_valid_configuration(tmp_path):
+    pieces = [
+        (page.stem, piece)
+        for page in SOURCE.glob("docs/guides/*.md")
+        for piece in blocks_of(page, "toml")
+    ]
+    assert pieces
+    for page, piece in pieces:
+        (tmp_path / f"{page}.toml").write_text(piece)
+        base_model = ["--set", "train.init_from=base"] if page == "fine_tuning" else []
+        assert "[cluster]" in output_of("config", tmp_path / f"{page}.toml", *base_model)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("page", "phrase", "script"),
+    [
+        ("guides/converting.md", "carried =", "hidden_state"),
+        ("guides/converting.md", "rollout =", "rollouts"),
+        ("concepts/launch_state.md", "progress =", "generator"),
+    ],
+    ids=["hidden_state", "rollouts", "generator"],
+)
+def test_a_fragment_of_a_launched_loop_passes_the_check(case, page, phrase, script):
+    needs("torchdata")
+    (fragment,) = (each for each in blocks_of(SOURCE / "docs" / page, "text") if phrase in each)
+    frame = (SOURCE / f"tests/commands/fragments/{script}.txt").read_text()
+    (case.folder / "train.py").write_text(frame.replace("FRAGMENT\n", fragment))
+    printed = shell(case, "teson launch --check --replicas 2 train.py")
+    assert "check passed" in printed and "would lose" not in printed, printed
 
 
 @pytest.mark.soak

@@ -17,7 +17,7 @@ namespace {
 // Written before the handler is installed.
 struct Deferral {
   pid_t owner = 0;
-  bool obeys_parent = false;
+  pid_t starter = 0;
   sockaddr_un node{};
   socklen_t node_size = 0;
   struct sigaction previous{};
@@ -40,7 +40,7 @@ void on_sigterm(int signal, siginfo_t* info, void* context) {
   const int interrupted_errno = errno;
   const bool is_fork = ::getpid() != deferral.owner;
   const bool is_from_script =
-      info->si_pid == ::getpid() || (deferral.obeys_parent && info->si_pid == ::getppid());
+      info->si_pid == ::getpid() || (deferral.starter != 0 && info->si_pid == deferral.starter);
   const bool is_released = info->si_code == SI_QUEUE;
   if (is_fork || is_from_script || is_released || !tell_node()) {
     if ((deferral.previous.sa_flags & SA_SIGINFO) != 0) {
@@ -55,17 +55,18 @@ void on_sigterm(int signal, siginfo_t* info, void* context) {
 
 }  // namespace
 
-/// `address` names the node's socket in the abstract namespace. Returns 0, or -1 on failure.
-extern "C" int teson_defer_sigterm(const char* address, int obeys_parent) {
+/// `address` names the node's socket in the abstract namespace. `starter` is the process that has
+/// started this worker and may end it, or 0 in a rank. Returns 0, or -1 on failure.
+extern "C" int teson_defer_sigterm(const char* address, pid_t starter) {
   struct sigaction present{};
   const std::size_t length = std::strlen(address);
   if (::sigaction(SIGTERM, nullptr, &present) != 0 || length >= sizeof(sockaddr_un::sun_path))
     return -1;
   // A rank keeps the script's own handler. A loader's worker has torch's, which ours calls.
-  if (obeys_parent == 0 && present.sa_handler != SIG_DFL) return 0;
+  if (present.sa_handler == SIG_IGN || (starter == 0 && present.sa_handler != SIG_DFL)) return 0;
   if (present.sa_sigaction != on_sigterm) deferral.previous = present;
   deferral.owner = ::getpid();
-  deferral.obeys_parent = obeys_parent != 0;
+  deferral.starter = starter;
   deferral.node = {.sun_family = AF_UNIX};
   std::memcpy(&deferral.node.sun_path[1], address, length);
   deferral.node_size = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);

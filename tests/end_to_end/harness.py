@@ -99,8 +99,9 @@ class Run:
         return self
 
     def signal_all(self, what):
-        """To every process of the run; one that has ended meanwhile needs none."""
-        for pid in self.processes():
+        """To every process of the run and all their descendants, such as ranks and their loaders' workers, as a scheduler
+        does. One that has ended meanwhile needs none."""
+        for pid in with_descendants(self.processes()):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, what)
 
@@ -124,6 +125,19 @@ def processes_of(folder):
                 found[int(entry.name)] = name
         except OSError:
             continue
+    return found
+
+
+def with_descendants(pids):
+    """The pids, and after them their descendants."""
+    children = {}
+    for path in pathlib.Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            parent = int(path.read_text().rpartition(")")[2].split()[1])
+            children.setdefault(parent, []).append(int(path.parent.name))
+    found = list(pids)
+    for pid in found:
+        found += [child for child in children.get(pid, []) if child not in found]
     return found
 
 

@@ -1,7 +1,5 @@
 """A restart hides no failure of the script's own, and signals act as under torchrun."""
 
-import signal
-
 import pytest
 from interpreter import PACKAGE
 from torchrunning import MATCHES, SCRIPTS, TWO, expect, start
@@ -52,23 +50,3 @@ def test_a_sigterm_outside_a_preemption_ends_the_rank(case, habit):
     run = expect(run_with(case, habit), 0, f"from step 10 ({MATCHES}")
     (failure,) = run.summary()["failures"]
     assert failure["cause"].startswith("rank 1 on") and failure["cause"].endswith("SIGTERM")
-
-
-@pytest.mark.cold
-@pytest.mark.parametrize("whom", ["all", "by_name"])
-def test_a_preemption_saves_although_the_loader_has_workers(case, whom):
-    import torch
-
-    psutil = pytest.importorskip("psutil")
-    run = run_with(case, "has_workers")
-    run.wait_step(15, 300)
-    done = run.step()
-    processes = psutil.Process(run.process.pid).children(recursive=True)
-    assert sum("has_workers" in each.cmdline() for each in processes) >= 2 + 2 * 2
-    if whom == "by_name":  # as `pkill -f` does, which misses the node's own process
-        processes = [each for each in processes if "has_workers" in each.cmdline()]
-    for process in (run.process, *processes):
-        process.send_signal(signal.SIGTERM)
-    expect(run, 1, "stopped")
-    assert torch.load(case.folder / "out/last.pt")[0] >= done
-    assert "cannot be asked" not in run.text() and not run.summary()["failures"]

@@ -35,14 +35,17 @@ SAVES = STEPS._replace(
     purpose="Sees when a checkpoint begins and ends, and makes `torch.save` of one atomic.",
 )
 LOADERS = STEPS._replace(
-    names={"torch.utils.data._utils.signal_handling": "_set_worker_signal_handlers="},
+    names={
+        "torch.utils.data._utils.signal_handling": "_set_worker_signal_handlers=",
+        "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "__init__=",
+    },
     purpose="Keeps a data loader's workers alive for the save at a preemption.",
 )
 SAFETENSORS = Dependency(
     "safetensors",
     "0.8",
-    {"safetensors.torch": "save_file="},
-    purpose="Sees the writes of its native code, and makes that of a checkpoint atomic.",
+    {"safetensors.torch": "load_file= save_file="},
+    purpose="Sees its native reads and writes, and makes the write of a checkpoint atomic.",
 )
 PROCESS_GROUPS = STEPS._replace(
     names={"torch.distributed.distributed_c10d": "_update_default_pg= _get_default_store"},
@@ -151,6 +154,13 @@ PYTHON = Dependency(
         "argparse:ArgumentParser": "parse_args= _get_option_tuples=",
     },
     purpose="Shows only the first cause's traceback. Adds our options to another launcher's.",
+)
+MULTIPROCESSING = PYTHON._replace(
+    names={
+        "multiprocessing.spawn": "get_preparation_data=",
+        "multiprocessing.util": "spawnv_passfds=",
+    },
+    purpose="Keeps a data loader's workers alive at a preemption, under `spawn` and `forkserver`.",
 )
 
 # Tesón only reads the following names, or waits for the import of these modules. Nothing would fail

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader
 
 import teson
 
@@ -25,8 +24,6 @@ def is_first_time(name):
 
 
 def save(step):
-    if habit == "has_workers":
-        time.sleep(3)  # The node would have sent a deferred signal back by now.
     if dist.get_rank() == 0:
         torch.save([step, net.state_dict(), optimizer.state_dict()], CHECKPOINT)
     dist.barrier()
@@ -72,13 +69,12 @@ if CHECKPOINT.exists():
     net.load_state_dict(weights)
     optimizer.load_state_dict(state)
 
-steps = range(done + 1, 10_000 if habit == "has_workers" else 41)
-for step in DataLoader(steps, batch_size=None, num_workers=2 if habit == "has_workers" else 0):
+for step in range(done + 1, 41):
     x = torch.randn(4, 8, generator=torch.Generator().manual_seed(2 * step + dist.get_rank()))
     (model(x) - x).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-    is_epoch_over = step % 10 == 0 and habit != "has_workers"
+    is_epoch_over = step % 10 == 0
     if teson.should_save() or is_epoch_over:
         save(step)
     if is_epoch_over:
@@ -90,7 +86,5 @@ for step in DataLoader(steps, batch_size=None, num_workers=2 if habit == "has_wo
             grade()
         elif habit in ("signals_itself", "is_signalled"):
             hang_until_signalled()
-    if habit == "has_workers":
-        time.sleep(0.05)
 dist.barrier()
 dist.destroy_process_group()

@@ -117,3 +117,17 @@ def test_a_broken_link_does_not_hide_its_folder(session):
     assert session() == []
     Path("data/shard").touch()
     assert session() == ["data"]
+
+
+def test_an_installed_package_counts_by_its_version_or_its_files(session, monkeypatch):
+    for name in ("Library-1.0.dist-info/RECORD", "own-1.0.dist-info/direct_url.json", "own/a.py"):
+        Path("site-packages", name).parent.mkdir(parents=True)
+        Path("site-packages", name).write_text("environ['RATE']")
+    Path("site-packages/library").mkdir()
+    session("site-packages/library", "site-packages/own/a.py")
+    monkeypatch.setenv("RATE", "2")
+    Path("site-packages/unused-1.0.dist-info").mkdir()
+    assert session() == []
+    Path("site-packages/Library-1.0.dist-info").rename("site-packages/Library-1.1.dist-info")
+    Path("site-packages/own/a.py").write_text("environ['SEED']")
+    assert session() == ["site-packages/library", "site-packages/own/a.py"]

@@ -12,10 +12,12 @@ import contextlib
 import os
 import shutil
 import stat
+import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any, Callable
 
-from teson.common.file_events import Change, FileEvent
+from teson.common.file_events import Change, FileEvent, holds_data, is_muted
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
 from teson.torchrun.link import Link
@@ -28,7 +30,8 @@ from teson.torchrun.snapshots.files import remove
 _OTHER_FILES_MAX = 16
 # The free space that a backup needs, in multiples of its size. The new save takes one multiple.
 _ROOM_FOR_SAVE = 2
-_ROOM_FOR_RUN = 10  # the same for backups of foreign files, which stay for the whole run
+_ROOM_FOR_RUN = 10  # the same for backups that stay for the whole run
+_NOT_LOADED = "-not-loaded"  # ends the label of weights that a restart has overwritten unread
 
 
 def is_binary(file: Path) -> bool:
@@ -63,16 +66,44 @@ def _inherited_from(folder: Path) -> list[object]:
     return inherited
 
 
+class LoadedFiles:
+    """The files that a restarted rank has read up to the end of its resume check."""
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+        self._paths: set[str] = set()  # with their folders
+        if link.verdict == Verdict.PENDING:
+            sys.addaudithook(self._audit)
+
+    def add(self, path: Any) -> None:
+        if self._link.verdict == Verdict.PENDING and not is_muted():
+            with contextlib.suppress(Exception):  # It is no path, or Python is shutting down.
+                if holds_data(os.fsdecode(path)):
+                    file = Path(os.path.realpath(os.fsdecode(path)))
+                    self._paths.update(map(str, (file, *file.parents)))
+
+    def has_any_in(self, places: Iterable[str]) -> bool:
+        return not self._paths.isdisjoint(places)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and not arguments[2] & os.O_WRONLY:
+            self.add(arguments[0])
+
+
 class Protection:
     """Backs up the files that a save replaces, until that save is complete.
 
     After a restart, replaced files also stay under the attempt's label until the resume check has
     passed. A *foreign* file is one that is older than this run, such as an earlier run's
-    checkpoint.
+    checkpoint. Weights that a restart overwrites without having loaded them stay for good, since
+    they may be the best model of a script that has forgotten its best score.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, count_weights: Callable[[], int]) -> None:
         job = link.job
+        self.loaded = LoadedFiles(link)
+        self._count_weights = count_weights
+        self._is_restart = link.verdict == Verdict.PENDING and not job.past["was_completed"]
         # --resume ignores an earlier run's checkpoints, which a user may not expect to lose.
         self.keeps_foreign_files = bool(job.options["resume"]) and not job.past["saves"]
         self.can_rename = True
@@ -82,7 +113,7 @@ class Protection:
         self._may_leave_traces = job.options["protect-files"] == "always"
         self._checkpoints: set[str] = set()  # the paths of earlier saves
         self._checkpoint_folders: set[str] = set()
-        self._lasting_bytes = 0  # the size of the foreign files that have been replaced
+        self._lasting_bytes = 0  # the size of the replaced files that stay
         # These fields describe the present save, and are reset when a later step saves.
         self._step = 0
         self._written: set[str] = set()
@@ -130,7 +161,7 @@ class Protection:
         """Backs up the files that `event` would destroy. `step` is 0 outside a save."""
         for file in endangered_by(event):
             with self._tolerating_errors():
-                self._keep(file, step, has_exported, is_truncated=event.change == Change.WRITE)
+                self._keep(file, event, step, has_exported)
         if step:
             self._written.add(event.path)
 
@@ -167,6 +198,7 @@ class Protection:
         self._saves_in_place = True
         self._on_unprotected()
         labels = [self.label(self._step), self._foreign_label()]
+        labels += [each.name for each in self._folder.glob(f"*{_NOT_LOADED}")]
         if self._link.job.past["was_completed"]:
             labels.append(self._link.job.label)
         for label in filter(None, labels):
@@ -210,10 +242,11 @@ class Protection:
         disk = shutil.disk_usage(file.parent)
         return disk.free >= writers * size or not disk.total
 
-    def _keep(self, file: Path, step: int, has_exported: bool, is_truncated: bool) -> None:
+    def _keep(self, file: Path, event: FileEvent, step: int, has_exported: bool) -> None:
         """Backs up one file under each label that needs it, if the disk has room."""
         job = self._link.job
         status = file.lstat()
+        is_truncated = event.change == Change.WRITE
         if str(file) in self._written or (is_truncated and not status.st_size):
             return
         is_result = step or has_exported or job.past["was_completed"]
@@ -226,6 +259,9 @@ class Protection:
             labels = self._labels_of_foreign(file, status) if step or has_exported else []
         else:
             labels = self._labels_of_own(file, status, step, is_truncated and has_exported)
+            is_overwritten = event.change != Change.REMOVE and file.is_relative_to(event.path)
+            if is_overwritten and self._is_unloaded_model(file, status, step, has_exported):
+                labels += self._labels_of_unloaded(file, status)
         if not labels:
             return
         self._bytes += status.st_size
@@ -240,6 +276,42 @@ class Protection:
                 may_hide=is_recovery or self._may_leave_traces,
                 may_copy=is_recovery,  # Copying in a healthy job would slow down every save.
             )
+
+    def _is_unloaded_model(
+        self, file: Path, status: os.stat_result, step: int, has_exported: bool
+    ) -> bool:
+        """Whether an earlier attempt has saved weights here, and this one has not loaded them."""
+        job = self._link.job
+        is_earlier = status.st_mtime_ns < job.attempt_began_ns
+        if not (self._is_restart and is_earlier) or self.loaded.has_any_in([str(file)]):
+            return False
+        if status.st_size <= self._count_weights() or not is_binary(file):
+            return False
+        saves = job.past["saves"]  # only the newest ones
+        save = next((each for each in saves if any(map(file.is_relative_to, each["paths"]))), None)
+        if save is None and not has_exported:
+            return False
+        resumed = next((each for each in saves if self.loaded.has_any_in(each["paths"])), None)
+        if not step:  # The weights are those that the script has just loaded.
+            return save is not None and save["complete"] and save is not resumed
+        repeats_interrupted_save = save is not None and not (save["complete"] or save is resumed)
+        # Before the verdict, the script repeats a stage. After a doubt, all files stay anyway.
+        return self._link.verdict == Verdict.RIGHT and not repeats_interrupted_save
+
+    def _labels_of_unloaded(self, file: Path, status: os.stat_result) -> list[str]:
+        label = self._link.job.label + _NOT_LOADED
+        may_keep = self._can_keep_for_good(file, status)
+        fate = f"kept in '{self._folder / label}'" if may_keep else "lost"
+        self._link.warn(
+            "this restart overwrites weights that it has not loaded. If those are the best model "
+            f"so far, the script must restore its best score too. The earlier files are {fate}"
+        )
+        return [label] if may_keep else []
+
+    def _can_keep_for_good(self, file: Path, status: os.stat_result) -> bool:
+        self._lasting_bytes += status.st_size
+        has_room = self._has_room(file, _ROOM_FOR_RUN * self._lasting_bytes)
+        return has_room and self._can_keep_unseen(file)
 
     def _can_keep_unseen(self, file: Path) -> bool:
         return mount_of(file.parent).is_coherent and (self._is_near(file) or self._may_leave_traces)
@@ -273,9 +345,7 @@ class Protection:
         may_be_text = self._link.job.past["earlier_run"] or self._lasting_bytes
         if not (may_be_text or is_binary(file)) or not self._foreign_label():
             return []
-        self._lasting_bytes += status.st_size
-        has_room = self._has_room(file, _ROOM_FOR_RUN * self._lasting_bytes)
-        may_keep = has_room and self._can_keep_unseen(file)
+        may_keep = self._can_keep_for_good(file, status)
         text = "this run replaces files that it neither wrote nor resumed from"
         place = self._folder / self._foreign_label()
         self._link.warn(f"{text}. They are kept in '{place}'" if may_keep else f"{text}, for good")

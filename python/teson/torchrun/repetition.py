@@ -21,6 +21,8 @@ from teson.torchrun.link import Link
 from teson.torchrun.sampling import short_digest
 
 _FILES_MAX = 4096  # the limit for files that are read, and again for files that are changed
+_FILES_OF_PACKAGE_MAX = 256  # the limit for each installed package, apart from that one
+INSTALLED = re.compile(r"(.*?/(?:site|dist)-packages)/([^/]*)")  # the folder and the package
 _IMPORTERS = ("importlib", "_frozen_importlib", "pkg_resources", "pkgutil")
 _OUTPUT = "the output folder"
 _CHECKPOINT = "the checkpoint that the script names"
@@ -35,7 +37,10 @@ class FileAccesses:
         self._told: dict[bool, set[str]] = {False: set(), True: set()}  # by `is_changed`
         folders = ["/proc", "/sys", "/dev", "/etc", os.path.expanduser("~/.cache")]
         folders += [os.path.dirname(os.__file__), os.path.dirname(link.job.kept)]
-        folders.append(str(Path(__file__).parents[1]))
+        self._ours = str(Path(__file__).parents[1])
+        folders.append(self._ours)
+        self._installed: dict[str, set[tuple[str, bool]]] = {}  # what was told of each package
+        self._releases: set[str] = set()
         self._not_the_users = tuple(f"{each}/" for each in folders)
         sys.addaudithook(self._audit)
         file_events.listen(self._on_change)
@@ -60,11 +65,42 @@ class FileAccesses:
 
     def _tell(self, path: str, is_changed: bool) -> None:
         told = self._told[is_changed]
-        if path in told or len(told) >= _FILES_MAX or "-packages/" in path:
+        if "-packages/" in path and (found := INSTALLED.match(path)):
+            with contextlib.suppress(OSError):
+                self._tell_installed(path, found, is_changed)
+            return
+        if path in told or len(told) >= _FILES_MAX:
             return
         if not f"{path}/".startswith(self._not_the_users):
             told.add(path)
             self._link.send(messages.Accessed(path, is_changed))
+
+    def _tell_installed(self, path: str, found: re.Match[str], is_changed: bool) -> None:
+        """A package from an index is known by its version, and any other package by its files."""
+        package = found[0]
+        if package == self._ours or package.endswith("-info"):
+            return
+        if package not in self._installed:
+            self._installed[package] = set()
+            if os.path.isdir(package) and released_version(*found.groups()):
+                self._releases.add(package)
+                self._link.send(messages.Accessed(package, is_changed=False))
+        told = self._installed[package]
+        is_news = (path, is_changed) not in told and len(told) < _FILES_OF_PACKAGE_MAX
+        if is_news and package not in self._releases:
+            told.add((path, is_changed))
+            self._link.send(messages.Accessed(path, is_changed))
+
+
+@file_events.muted()
+def released_version(folder: str, package: str) -> str:
+    """Returns the version of a package of this name that has come from an index, or ""."""
+    for name in os.listdir(folder):
+        is_its_record = name.lower().startswith(f"{package.lower()}-") and name.endswith("-info")
+        # `pip install .` writes this file, and need not change the version.
+        if is_its_record and not os.path.exists(f"{folder}/{name}/direct_url.json"):
+            return name
+    return ""
 
 
 @dataclass

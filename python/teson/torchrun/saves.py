@@ -78,7 +78,7 @@ class Saves:
     def __init__(self, link: Link, steps: Steps) -> None:
         self.link = link
         self.steps = steps
-        self.protection = Protection(link)
+        self.protection = Protection(link, self._count_weights)
         self.snapshots = Snapshots(link, steps)
         self.stage = 0  # counts the calls of a framework's training loop, such as Trainer.train
         self.ignores_writes = False
@@ -339,7 +339,7 @@ class Saves:
             sizes = {path: _binary_bytes(path) for path in paths}
         except FileNotFoundError:  # The save's writer is renaming files.
             return
-        weights = sum(each.numel() for each in sampling.local_shards(self.steps.parameters()))
+        weights = self._count_weights()
         largest = max(sizes, key=lambda path: (min(sizes[path], weights), len(path)))
         if sum(sizes.values()) != save.size:
             save.size = sum(sizes.values())
@@ -348,6 +348,9 @@ class Saves:
                 return
         if save.size > weights:
             self._confirm(save, largest)
+
+    def _count_weights(self) -> int:
+        return sum(each.numel() for each in sampling.local_shards(self.steps.parameters()))
 
     def _confirm(self, save: Save, name: str) -> None:
         save.is_checkpoint = True

@@ -193,6 +193,11 @@ def watch_torch(saves: Saves, torch: Any) -> None:
 
 
 def _watch_safetensors(saves: Saves, _: object) -> None:
+    @patches.SAFETENSORS.wrap("safetensors.torch:load_file")
+    def load_file(plain: Original, filename: Any, *args: Any, **keywords: Any) -> Any:
+        saves.protection.loaded.add(filename)
+        return plain(filename, *args, **keywords)
+
     @patches.SAFETENSORS.wrap("safetensors.torch:save_file")
     def save_file(
         plain: Original, tensors: Any, filename: Any, *args: Any, **keywords: Any

@@ -110,8 +110,8 @@ std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
 Result<Fd> create_event_file(const std::filesystem::path& folder, std::int64_t wall_ns) {
   // Files of one folder are read in the order of their names.
   const std::filesystem::path path =
-      folder /
-      fmt::format("events.out.tfevents.{}.{}.{}", wall_ns / 1'000'000'000, host_name(), ::getpid());
+      folder / fmt::format("events.out.tfevents.{}.{}.{}{}", wall_ns / 1'000'000'000, host_name(),
+                           ::getpid(), event_file_suffix);
   TESON_TRY(Fd fd, open_file(path, O_WRONLY | O_CREAT | O_APPEND));
   TESON_TRY_VOID(write_all(fd.get(), first_record(wall_ns), path));
   return fd;

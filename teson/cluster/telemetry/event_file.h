@@ -16,6 +16,9 @@ struct Scalar {
   double value = 0;
 };
 
+/// Ends the names of our event files, since a script may write its own into the same folder.
+inline constexpr std::string_view event_file_suffix = ".teson";
+
 /// Makes a new file that TensorBoard reads, with its first record, and returns it for appending.
 /// Each record is a protobuf message `Event` with its length and their checksums
 /// (tensorflow/core/lib/io/record_writer.h, core/util/event.proto).

@@ -195,6 +195,19 @@ bool History::begins_stage(std::int64_t after, std::int64_t last) const {
   return std::ranges::adjacent_find(steps, is_border) != steps.end();
 }
 
+// A scheduler that begins anew sets its first rate, unless the optimizer's loaded state hides that.
+bool History::restarts_schedule(const Fingerprint& last, const Fingerprint& next) const {
+  if (next.before.optimizer != last.after.optimizer) return false;  // a new stage
+  const std::uint64_t first = steps.front().rates;
+  const auto second =
+      std::ranges::find_if(steps, [&](const Fingerprint& print) { return print.rates != first; });
+  if (second == steps.end() || second->step > last.step) return false;
+  return (next.rates == first || next.rates == second->rates) &&
+         std::ranges::none_of(steps, [&](const Fingerprint& print) {
+           return print.step == next.step && print.rates == next.rates;
+         });
+}
+
 std::map<std::string, std::string> History::compare(const Fingerprint& first,
                                                     const Fingerprint& again) const {
   std::map<std::string, std::string> found;

@@ -118,6 +118,9 @@ struct History {
   bool has_only_export_of(std::int64_t step) const;
   /// Whether the script turned to a new optimizer in one of the steps in (`after`, `last`].
   bool begins_stage(std::int64_t after, std::int64_t last) const;
+  /// Whether the learning rates of `next`, which follows `last`, go back to one of the run's first
+  /// two settings, and no earlier run of that step has had them.
+  bool restarts_schedule(const Fingerprint& last, const Fingerprint& next) const;
   /// How a repeated step differs from its first run: a sentence with the remedy for each subject.
   std::map<std::string, std::string> compare(const Fingerprint& first,
                                              const Fingerprint& again) const;

@@ -157,6 +157,8 @@ void Progress::accept(const Landing& landing) {
   std::erase_if(held_, [this](const Step& step) { return step.count <= check_.steps_before(); });
   base_ = landing.step - check_.steps_before();
   repeated_ = landing.repeated;
+  for (const Fingerprint& print : history_.steps)
+    if (print.step == landing.step) at_loaded_rates_ = print;
   const bool is_new_run = history_.steps.empty();
   // A group that joins its peers holds them up until its verdict, so the peers are not ahead.
   if (!is_new_run && (!has_peers() || landing.step + 1 < history_.steps.back().step))
@@ -195,6 +197,7 @@ void Progress::commit(Step step) {
           world_size_));
   }
   if (!repeated_.empty()) compare(print);
+  if (at_loaded_rates_) follow_schedule(step);
   if (restarts_job || print.step > steps.back().step)
     job_.record(as_json(history_.steps.emplace_back(print)), /*is_durable=*/false);
   report(step, restarts_job ? step.began() : step.ended);
@@ -271,6 +274,23 @@ void Progress::compare(const Fingerprint& again) {
     run_.journal.show(fmt::format(
         "data, learning rate and random numbers match up to step {}{}", again.step,
         is_partial ? "; no repeated step follows, so a later change would go unseen" : ""));
+  }
+}
+
+// A forgotten scheduler may show only after the repeated steps: few steps follow a requested save,
+// and many schedulers step once an epoch.
+void Progress::follow_schedule(const Step& step) {
+  const Fingerprint last = *std::exchange(at_loaded_rates_, std::nullopt);
+  const bool has_changed = step.print.rates != last.rates;
+  if (has_changed && history_.restarts_schedule(last, step.print)) {
+    if (differences_.contains("learning rate")) return;
+    run_.journal.warning(
+        job::Topic::resume_differs,
+        fmt::format("in step {}, the learning rate jumps back to {:.4g}, as at the start of the "
+                    "run. Unless the schedule restarts there, restore the scheduler's state",
+                    step.print.step, step.rate));
+  } else if (!has_changed || step.print.step == first_->step) {
+    at_loaded_rates_ = step.print;  // The first step's rates come from the optimizer's state.
   }
 }
 

@@ -87,6 +87,7 @@ class Progress {
   void report(const Step& step, Instant began);
   void announce(const Landing& landing, const Step& first);
   void compare(const Fingerprint& again);
+  void follow_schedule(const Step& step);
 
   const RunContext& run_;
   JobProgress& job_;
@@ -108,6 +109,8 @@ class Progress {
   OpenSaves saves_{job_};
   std::deque<Fingerprint> repeated_;
   std::set<std::string> differences_;
+  /// The latest step, from a resume until the learning rates first change.
+  std::optional<Fingerprint> at_loaded_rates_;
 };
 
 }  // namespace teson::cluster::torchrun

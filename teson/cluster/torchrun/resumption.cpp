@@ -183,7 +183,7 @@ void Resumption::announce_same_run(const std::string& more) {
 void Resumption::warn_of_earlier_result() {
   if (!job_.repetition || !job_.repetition->was_completed) return;
   run_.journal.warning(
-      "the result is still that of the completed run. Streamed data, libraries and files that it "
+      "the result is still that of the completed run. Streamed data and files that it "
       "never opened are not compared; if those have changed, give --start-anew");
 }
 

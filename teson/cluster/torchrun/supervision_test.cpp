@@ -101,6 +101,24 @@ TEST(Torchrun, a_checkpoint_of_another_size_is_accepted_at_an_earlier_size) {
         Landing::Kind::unchecked);
 }
 
+TEST(Torchrun, a_schedule_restarts_if_it_goes_back_to_its_first_rates) {
+  const History history{.steps = {{.step = 1, .rates = 10},
+                                  {.step = 2, .rates = 20},
+                                  {.step = 3, .rates = 30},
+                                  {.step = 4, .rates = 10},
+                                  {.step = 5, .rates = 40}}};
+  const auto restarts = [&](std::int64_t step, std::uint64_t rates, State before = {}) {
+    return history.restarts_schedule(history.steps[step - 2],
+                                     {.step = step, .before = before, .rates = rates});
+  };
+  EXPECT_TRUE(restarts(6, 10));
+  EXPECT_TRUE(restarts(6, 20));
+  EXPECT_FALSE(restarts(6, 30));          // a decay
+  EXPECT_FALSE(restarts(2, 20));          // still the warm-up
+  EXPECT_FALSE(restarts(4, 10));          // as without a resume
+  EXPECT_FALSE(restarts(6, 10, {0, 7}));  // another optimizer
+}
+
 // Three steps of a first stage, and three of a second, which saves after step 5.
 History two_stages() {
   History history{.saves = {{.step = 5, .paths = {"last"}, .is_complete = true, .name = "last"}}};

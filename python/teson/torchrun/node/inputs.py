@@ -14,6 +14,7 @@ from pathlib import Path
 
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
+from teson.torchrun.repetition import INSTALLED, released_version
 from teson.torchrun.sampling import short_digest
 
 _READ_BYTES_MAX = 1 << 20  # A larger file is known by its size and time.
@@ -58,9 +59,22 @@ def _size_of_file(path: Path) -> int | None:
     return None
 
 
+def _digests_of_installed(path: Path, folder: str, package: str) -> dict[str, str]:
+    """Leaves out times and variables: each job may install anew, and libraries mention many."""
+    with contextlib.suppress(OSError):
+        size = path.stat().st_size
+        if path.is_file():
+            return {str(path): short_digest(size if size > _READ_BYTES_MAX else path.read_bytes())}
+        if path == Path(folder, package):
+            return {str(path): short_digest(released_version(folder, package))}
+    return {}
+
+
 def _digests_of(name: str) -> dict[str, str]:
     """Returns the digests of a folder, or of a file and the variables that the file mentions."""
     path = Path(name)
+    if found := INSTALLED.match(name):
+        return _digests_of_installed(path, *found.groups())
     with contextlib.suppress(OSError):
         status = path.stat()
         if path.is_dir():

@@ -1,0 +1,67 @@
+"""What a script forgets at a resume is reported, and a new run takes only Tesón's own files."""
+
+import signal
+
+import pytest
+from interpreter import PACKAGE
+from torchrunning import MATCHES, SCRIPTS, TWO, expect, start
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
+
+NEW = "this is a new run"
+
+
+def run_with(case, habit, **variables):
+    words = [*TWO, "--snapshots=off", SCRIPTS / "forgetful.py", habit]
+    return start(case, *words, **{"PYTHONPATH": PACKAGE} | variables)
+
+
+def test_a_warm_up_that_begins_again_after_a_requested_save_is_reported(case):
+    run = run_with(case, "warms_up", WAIT=22)
+    run.wait_step(22)
+    run.process.send_signal(signal.SIGTERM)
+    expect(run, 1, "stopped")
+    run = expect(run_with(case, "warms_up"), 0, MATCHES)
+    # The second step of the warm-up has a twentieth of the full rate.
+    assert "jumps back to 0.0005," in run.text() or "another learning rate" in run.text()
+
+
+def test_a_decay_that_begins_again_is_reported(case):
+    run = run_with(case, "decays_by_epoch", KILL=31)
+    expect(run, 0, "from step 30", "in step 32, the learning rate jumps back to 0.01,")
+
+
+@pytest.mark.parametrize("habit", ["warms_up", "decays_by_epoch"])
+def test_a_right_resume_gets_no_warning_and_keeps_no_files(case, habit):
+    run = expect(run_with(case, habit, KILL=31, RESTORES=1), 0, f"from step 30 ({MATCHES}")
+    assert "jumps back" not in run.text() and "has not loaded" not in run.text()
+    assert not list(run.folder.glob("kept/**/last.*"))
+
+
+@pytest.mark.parametrize(
+    ("habit", "kill", "width"),
+    [("picks_best", 34, 8), ("picks_best", 24, 40_000), ("picks_best_at_start", 34, 8)],
+)
+def test_the_best_model_is_kept_if_a_restart_overwrites_it(case, habit, kill, width):
+    import torch
+
+    run = expect(run_with(case, habit, KILL=kill, WIDTH=width), 0, "that it has not loaded")
+    (kept,) = (each for each in run.folder.glob("kept/**/*") if each.is_file())
+    assert kept.name == "best.pt" and torch.load(kept)[0] == 20
+    assert torch.load(case.folder / "out/best.pt")[0] > 20
+
+
+def test_a_changed_package_begins_a_new_run(case):
+    (packages := case.folder / "site-packages").mkdir()
+    for steps, said in [(20, ""), (20, "would start over"), (40, NEW)]:
+        (packages / "recipes.py").write_text(f"STEPS = {steps}\n")
+        run = expect(run_with(case, "has_a_package", PYTHONPATH=f"{PACKAGE}:{packages}"), 0, said)
+        assert run.summary()["steps"] == steps
+
+
+def test_a_new_run_leaves_the_scripts_event_files_in_the_run_folder(case):
+    expect(run_with(case, "has_a_board", SEED=1), 0)
+    run = expect(run_with(case, "has_a_board", SEED=2), 0, NEW)
+    assert len(list(run.folder.glob("events.out.tfevents.*.0"))) == 2
+    (moved,) = run.folder.glob("earlier/*/events.out.tfevents.*")
+    assert b"learning_rate" in moved.read_bytes()

@@ -16,6 +16,7 @@ const RankFailure by_exit{.cause = "exit code 1", .is_scripts_status = true};
 const RankFailure of_launcher{.cause = "exit code 1"};
 const RankFailure as_victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
 const RankFailure by_kill{0, "SIGKILL"};
+const RankFailure by_crash{0, "SIGSEGV"};
 
 // An attempt of a script that saves after every tenth step.
 EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFailure> failure = {}) {
@@ -86,6 +87,31 @@ TEST(Outcome, a_failure_that_restarts_skip_ends_the_run_when_it_repeats) {
       {{steps(0, 10, short_of_memory), steps(10, 20, short_of_memory)}, Kind::failed, skips},
       // The first save was torn, so the restart has repeated what failed.
       {{steps(0, 20, in_upload), steps(10, 20, in_upload)}, Kind::restarts},
+  });
+}
+
+TEST(Outcome, a_crash_or_a_kill_behind_saves_is_the_scripts_if_it_recurs) {
+  using Kind = Outcome::Kind;
+  expect_outcomes({
+      {{steps(0, 10, by_kill), steps(10, 20, by_kill), steps(20, 30, by_kill)},
+       Kind::failed,
+       "each restart skips"},
+      {{steps(0, 20, as_victim), steps(20, 24, by_kill), steps(20, 40, as_victim),
+        steps(40, 60, as_victim)},
+       Kind::failed,
+       "each restart skips"},
+      {{steps(0, 10, by_kill), steps(10, 50, by_kill), steps(50, 70, by_kill)}, Kind::restarts},
+      {{steps(0, 14, by_kill), steps(10, 24, by_kill), steps(20, 34, by_kill)}, Kind::restarts},
+      {{steps(0, 10, of_launcher), steps(10, 20, of_launcher), steps(20, 30, of_launcher),
+        steps(30, 30)},
+       Kind::completed},
+      {{steps(0, 20, by_crash), steps(20, 30, by_crash), steps(30, 30)}, Kind::failed, "SIGSEGV"},
+      {{steps(0, 10, by_kill), steps(10, 30, by_kill), steps(30, 30)}, Kind::completed},
+      // The kill has hidden that the validation still fails.
+      {{steps(0, 20, in_validation), steps(20, 30, by_kill), steps(30, 30)},
+       Kind::failed,
+       "after step 20 with KeyError"},
+      {{steps(0, 10, in_validation), steps(10, 30, by_kill), steps(30, 30)}, Kind::completed},
   });
 }
 

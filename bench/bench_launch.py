@@ -82,6 +82,7 @@ class Bench:
     def __init__(self, case: Any, asked: argparse.Namespace, _: object) -> None:
         self.case, self.asked = case, asked
         self._turns = self._peak_bytes = 0
+        self._first_step_cpu_seconds = 0.0
         self._job = Job()
 
     def turn(self, side: str, numbers: list[int], cluster: Any = None) -> Times:
@@ -102,6 +103,7 @@ class Bench:
             self._torchrun(side, command, cluster, folder)
         lines = map(str.split, (folder / "times").read_text().splitlines())
         self._peak_bytes = max(map(int, (folder / "peaks").read_text().split()))
+        self._first_step_cpu_seconds = sum(map(float, (folder / "first_steps").read_text().split()))
         shutil.rmtree(folder)
         return [(int(step), float(instant) - began) for step, instant in lines]
 
@@ -158,6 +160,7 @@ class Bench:
                 "tokens_per_s": self._job.tokens / step_seconds(times),
                 "peak_bytes": self._peak_bytes,
                 "first_step_s": times[0][1],
+                "first_step_cpu_s": self._first_step_cpu_seconds,
             }
         # The Trainer cannot run it, so it has a bare loop that does not clip gradients.
         command = [peers_python(), "-m", "torch.distributed.run", "--nproc-per-node=2"]
@@ -198,7 +201,8 @@ class Bench:
         for key, unit in (("tokens_per_s", "tokens/s"), ("peak_bytes", "bytes")):
             yield figure(f"{name}.{key}", unit, found, key, job.peer, "launch")
         if job.is_compiled and job.peer == PEER:
-            yield figure(f"{name}.first_step_s", "s", found, "first_step_s", PEER, "launch")
+            for key in ("first_step_s", "first_step_cpu_s"):
+                yield figure(f"{name}.{key}", "s", found, key, PEER, "launch")
 
     def slowest_step_of_rejoin(self, cluster: Any) -> float:
         """From the replacement's first epoch to its first step, over the survivor's steps alone."""

@@ -2,6 +2,7 @@
 
 import importlib
 import math
+import operator
 import random
 
 import pytest
@@ -147,3 +148,35 @@ def test_results_that_are_decoded_together_equal_what_was_sent(launch_module, to
     found[0][0][0].add_(1)
     found[0][2].append(1)
     assert repr(found[1]) == repr(sent[1]) and found[1][0][0].untyped_storage().nbytes() == 4
+
+
+@pytest.mark.parametrize(
+    ("size", "uses_by_segment"),
+    [(600, [3] * 6), (1100, [6] * 3), (250, [2, 1] * 6), (2100, [])],
+    ids=["one layer", "two layers", "half a layer", "too few layers"],
+)
+def test_a_graph_is_cut_alike_in_each_layer(launch_module, torch, size, uses_by_segment):
+    class Layer(torch.nn.Module):  # It has 520 parameters.
+        def __init__(self):
+            super().__init__()
+            self.scale = torch.nn.Parameter(torch.ones(8))
+            self.up = torch.nn.Linear(8, 32, bias=False)
+            self.down = torch.nn.Linear(32, 8, bias=False)
+
+        def forward(self, x):
+            normed = self.scale * (x * x.square().mean().rsqrt())
+            return x + self.down(self.up(normed).relu())
+
+    graphs = []
+    layers = [Layer() for _ in range(6)]
+    model = torch.nn.Sequential(torch.nn.Linear(2, 8), *layers, torch.nn.Linear(8, 2))
+    torch._dynamo.reset()
+    torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph)(torch.ones(2))
+    segments = launch_module("tensor.segments")
+    nodes = list(graphs[0].graph.nodes)
+    uses = [each for each in nodes if segments.parameter_shapes(each.all_input_nodes)]
+    cuts = segments.cuts_by_layer(graphs[0].graph, size)
+    places = list(map(uses.index, cuts))
+    assert [end - begin for begin, end in zip(places, places[1:])] == uses_by_segment
+    # Only the residual stream crosses a cut between layers.
+    assert {cuts[use].target for use in cuts if use.target is operator.mul} <= {"square"}

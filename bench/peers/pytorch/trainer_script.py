@@ -3,9 +3,9 @@
     trainer_script.py FOLDER STEPS SAVE_STEPS [STEP_AT_WHICH_A_WORKER_DIES ...]
 
 It trains a Llama of 27 million parameters, or else the model in FOLDER/base, which torchrun
-shards with FSDP2 if BENCH_FSDP=1. It notes in FOLDER/times when each step has ended, and in
-FOLDER/peaks the most memory that each worker has had. BENCH_BATCH is the shape of a microbatch, and
-BENCH_COMPILE=1 compiles the model.
+shards with FSDP2 if BENCH_FSDP=1. It notes in FOLDER/times when each step has ended. For each
+worker, FOLDER/peaks has the most memory, and FOLDER/first_steps the CPU seconds until the first
+step's end. BENCH_BATCH is the shape of a microbatch, and BENCH_COMPILE=1 compiles the model.
 """
 
 # mypy: allow-untyped-calls
@@ -35,6 +35,9 @@ class Clock(transformers.TrainerCallback):
             os.kill(os.getpid(), signal.SIGKILL)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step == 1:
+            with (folder / "first_steps").open("a") as first_steps:
+                print(sum(os.times()[:4]), file=first_steps)  # with the C++ compiler's
         if state.is_world_process_zero:
             with (folder / "times").open("a") as times:
                 print(state.global_step, time.monotonic(), file=times)

@@ -8,14 +8,18 @@ depend on the graph alone, so the kernels are the same for any number of replica
 from __future__ import annotations
 
 import functools
+import math
 import re
 from typing import Any
 
 import torch
 
+from teson.common.imports import collect_garbage_rarely
 from teson.launch import current
 from teson.launch.compat import DYNAMO
 from teson.launch.runtime.process import is_deterministic
+from teson.launch.step.rounds import Version
+from teson.launch.tensor import segments
 from teson.launch.tensor.sharded_compile import call_gathered, never_compile
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
@@ -50,6 +54,10 @@ def adapt(is_sharded: bool) -> None:
 
     path = "torch._dynamo.output_graph:OutputGraph.remove_tensorify_specialized_graphargs"
     DYNAMO.wrap(path)(_specialize_floats)
+    # Tracing makes millions of objects, and full collections would take a tenth of its time.
+    restorers = []
+    torch._dynamo.on_compile_start(lambda *_: restorers.append(collect_garbage_rarely()))
+    torch._dynamo.on_compile_end(lambda *_: restorers.pop()())
     if is_sharded:
         _never_trace(ShardedTensor)
         DYNAMO.wrap("torch._dynamo.variables.builder:VariableBuilder.__call__")(_trace)
@@ -108,9 +116,15 @@ def _has(graph: Any, pattern: re.Pattern[str]) -> bool:
 
 def _sizes(nodes: Any) -> list[int]:
     """Returns the number of elements of each parameter among the nodes."""
-    values = (each.meta.get("example_value") for each in nodes if each.op == "placeholder")
-    counts = (each.numel() for each in values if isinstance(each, torch.nn.Parameter))
-    return [each for each in counts if isinstance(each, int)]
+    return list(map(math.prod, segments.parameter_shapes(nodes)))
+
+
+def _version() -> int:
+    """Returns the run's Version. A script may run a compiled function before it has joined."""
+    if not current.has_runner():
+        return Version.LATEST
+    runner = current.runner()
+    return runner.script.version if runner.script.has_joined else runner.workers.first_version()
 
 
 def _segment_elements(graph: torch.fx.Graph) -> int | None:
@@ -148,9 +162,23 @@ def _compile_in_segments(
     if size is None or _has(graph, _REGIONS):
         return backend(graph, examples, **options)
 
+    has_layers = _version() >= Version.LAYER_SEGMENTS
+    cuts = segments.cuts_by_layer(graph.graph, size) if has_layers else {}
+    missing: list[torch.fx.Node] = []  # the first node of a full bucket, until the bucket has it
+
     class Splitter(DDPOptimizer):
-        def add_param_args(self, bucket: Any, node: Any) -> None:  # Frozen parameters count too.
-            bucket.size += sum(_sizes(node.all_input_nodes))
+        def add_param_args(self, bucket: Any, node: Any) -> None:
+            """Nodes come in reverse. A bucket ends once it has the full size, and `may_end`."""
+            elements = sum(_sizes(node.all_input_nodes))
+            if node in cuts:
+                bucket.size += size
+                missing[:] = [cuts[node]]
+            else:
+                bucket.size += min(elements, 1) if cuts else elements
+
+    def may_end(has_output: Any, bucket: Any) -> bool:
+        return all(each in bucket.nodes for each in missing) and bool(has_output(bucket))
 
     DYNAMO.check()
-    return Splitter(size, segment_backend, size).compile_fn(graph, examples, **options)
+    with DYNAMO.wrapping("torch._dynamo.backends.distributed:bucket_has_external_output", may_end):
+        return Splitter(size, segment_backend, size).compile_fn(graph, examples, **options)

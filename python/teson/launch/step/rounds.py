@@ -47,7 +47,8 @@ class Version:
     ROUNDED_EMBEDDINGS = 1  # A Trainer's `fsdp` or `deepspeed` brings bf16 activations.
     PLACED_SEEDS = 2  # A Trainer's batch is seeded by its loader pass and its index in the pass.
     SHORT_EVALUATION_ROUNDS = 3  # An evaluation's window of batches takes several rounds.
-    LATEST = SHORT_EVALUATION_ROUNDS
+    LAYER_SEGMENTS = 4  # A compiled graph is cut at the same places in each layer.
+    LATEST = LAYER_SEGMENTS
 
 
 class GradientListener(Protocol):

@@ -8,6 +8,7 @@ import pickle
 import sys
 import time
 from functools import partial
+from types import FrameType
 from typing import Callable
 
 from teson.actor import codec, startup
@@ -75,8 +76,7 @@ class CallLoop:
 
     def run(self) -> None:
         """Returns once the job has been stopped and saved."""
-        instance = self._callee.instance  # noqa: F841 (The job finds its loaders and iterators.)
-        scope = LoopScope("the replicated actor", sys._getframe())
+        scope = LoopScope("the replicated actor", _frame_with(self._callee.instance))
         for _ in self._runner.script.loop(itertools.count(), scope):
             if self._workers.rehearses:
                 self._callee.clean_up()
@@ -129,6 +129,13 @@ class CallLoop:
         }
         self._claims = {}
         return self._runner.script.broadcast(Round(kind, claims, [None], compute))
+
+
+def _frame_with(instance: object) -> FrameType:
+    """Returns a frame in which the job finds the actor's loaders and iterators.
+
+    With the loop's own frame, the loop's variables would count as the actor's state."""
+    return sys._getframe()
 
 
 def main() -> None:

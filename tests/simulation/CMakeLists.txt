@@ -1,7 +1,7 @@
 # Whole jobs in simulations, a seed each: some in every test run, many fresh ones in the soak, which also shows that they find
 # bugs that are planted for them.
 add_executable(teson_simulated_jobs simulated_jobs.cpp blocking_fabric.cpp coincidences.cpp controllers.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
-  slowness.cpp small_config.cpp small_engine.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
+  slowness.cpp small_config.cpp small_engine.cpp small_front.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
 teson_unity(teson_simulated_jobs)
 target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
 foreach(call accept4 close epoll_ctl getsockopt poll readv recv send sendmsg)
@@ -15,10 +15,11 @@ add_test(NAME jobs_simulated COMMAND teson_simulated_jobs --seeds ${seeds})
 add_test(NAME jobs_simulated_twice COMMAND teson_simulated_jobs --seeds 5 --first 1000 --twice)
 math(EXPR seeds "${seeds} * 3 / 5")
 add_test(NAME jobs_simulated.scripted COMMAND teson_simulated_jobs --scripted --seeds ${seeds})
+add_test(NAME jobs_simulated.replicated COMMAND teson_simulated_jobs --replicated --seeds 30)
 add_test(NAME jobs_simulated.torchrun COMMAND teson_simulated_jobs --torchrun --seeds 10)
 add_test(NAME jobs_simulated.controllers COMMAND teson_simulated_jobs --controllers --seeds 10)
 set_tests_properties(jobs_simulated jobs_simulated.controllers jobs_simulated_twice jobs_simulated.scripted jobs_simulated.torchrun
-  PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
+  jobs_simulated.replicated PROPERTIES LABELS sim TIMEOUT ${teson_hang_seconds})
 # A restarted lighthouse refuses a worker whose expulsion the controller has not heard of.
 set(seeds 256668316468373 256668316469043)
 # Every replica's first start is on a broken host, while spares stand by.
@@ -104,10 +105,11 @@ set_tests_properties(jobs_simulated.restart_of_48_nodes PROPERTIES LABELS sim TI
 # These are the counts of `make soak ALL=1`; see teson/actor/testing/soak.h.
 add_test(NAME jobs_simulated_soak COMMAND teson_simulated_jobs --soak --seeds 4000)
 add_test(NAME jobs_simulated_scripted_soak COMMAND teson_simulated_jobs --scripted --soak --seeds 1200)
+add_test(NAME jobs_simulated_replicated_soak COMMAND teson_simulated_jobs --replicated --soak --seeds 600)
 add_test(NAME jobs_simulated_torchrun_soak COMMAND teson_simulated_jobs --torchrun --soak --seeds 400)
 add_test(NAME jobs_simulated_controllers_soak COMMAND teson_simulated_jobs --controllers --soak --seeds 600)
 add_test(NAME jobs_simulated_scripted_controllers_soak COMMAND teson_simulated_jobs --controllers --scripted --soak --seeds 300)
 add_test(NAME jobs_planted_bugs COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/planted_bugs.py ${CMAKE_BINARY_DIR})
 set_tests_properties(jobs_simulated_soak jobs_simulated_scripted_soak jobs_simulated_torchrun_soak jobs_planted_bugs
-  jobs_simulated_controllers_soak jobs_simulated_scripted_controllers_soak
+  jobs_simulated_controllers_soak jobs_simulated_scripted_controllers_soak jobs_simulated_replicated_soak
   PROPERTIES LABELS soak TIMEOUT 7200)

@@ -46,7 +46,7 @@ constexpr Duration leave_max = 15s;
 }  // namespace
 
 JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
-                         std::filesystem::path folder, int replicas, bool is_scripted,
+                         std::filesystem::path folder, int replicas, Workload workload,
                          bool hits_controllers)
     : scheduler_(scheduler),
       random_({seed, 1}),
@@ -63,16 +63,17 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
       config_(make_config(random_, folder_, hosts_)),
       agents_(static_cast<std::size_t>(hosts_ + spares_ + 1)),
       disk_(random_) {
-  if (!hits_controllers) coincidences_.plan(is_scripted);
+  const bool is_scripted = workload != Workload::trainer;
+  if (!hits_controllers && workload != Workload::replicated_actor) coincidences_.plan(is_scripted);
   if (hits_controllers || coincidences_.is_planned()) {
-    if (is_scripted) script_.emplace(random_, config_, hosts_, /*is_brief=*/true);
+    if (is_scripted) script_.emplace(random_, config_, hosts_, workload, /*is_brief=*/true);
     return;
   }
   if (!is_large_ && BlockingFabric::is_in(seed)) slow_.fabric.emplace(seed);
   if (!slow_.fabric) is_large_ ? enlarge(replicas) : plan_audits(seed);
   if (!is_large_ && !miscomputing_) slow_.draw_step(seed);
   // wait_for_verdict neither starts another session nor is made for long times.
-  if (is_scripted) script_.emplace(random_, config_, hosts_, miscomputing_.has_value());
+  if (is_scripted) script_.emplace(random_, config_, hosts_, workload, miscomputing_.has_value());
   if (script_ && !miscomputing_ && resizing_ == Resizes::none && !slow_.step)
     script_->draw_flaw(seed, config_);
 }
@@ -220,7 +221,7 @@ void JobScenario::run_script_worker() {
   for (int trial = 0; trial < trials_of_start; ++trial)
     compute(0);
   const auto work = [this, self, &rank](std::size_t item) {
-    slow_.delay(static_cast<std::uint64_t>(rank.step()), item);
+    slow_.delay(static_cast<std::uint64_t>(rank.step() - rank.empty_steps()), item);
     while (hanging_.erase(self) > 0)
       sleep_for(ScriptedJob::hang);
     compute(1);

@@ -33,9 +33,9 @@ class JobScenario {
  public:
   /// `folder`: an empty one, for all files. What the run is like follows from the seed.
   /// With `replicas` it is a job of that size without faults, whose traffic is counted.
-  /// `is_scripted`: it is a run of `teson launch`. `hits_controllers`: see controllers.h.
+  /// `hits_controllers`: see controllers.h.
   JobScenario(sim::Scheduler& scheduler, std::uint64_t seed, std::filesystem::path folder,
-              int replicas = 0, bool is_scripted = false, bool hits_controllers = false);
+              int replicas = 0, Workload workload = {}, bool hits_controllers = false);
 
   /// The body of the simulation.
   void run();

@@ -128,6 +128,23 @@ SCRIPT_BUGS = {
         ("teson/quorum/script_watch.cpp", "if (!is_overdue ||", "if (true ||")],
 }
 
+REPLICATED_BUGS = {
+    "replicated: a call is doubled, since a logged round is not passed": [
+        ("teson/train/script/rounds.cpp", "    log_.skip();\n", "")],
+    "replicated: a call is lost, since the log is trimmed before all workers have it": [
+        ("teson/train/script/rounds.cpp", "  log_.add({claims_digest(round), values});", "  log_.reset(log_.passed() + 1);")],
+    "replicated: the log is trimmed before the first step": [
+        ("teson/train/script/rounds.cpp", "if (stepped_at_) log_.reset", "log_.reset")],
+    "replicated: a follower does not count an empty step": [
+        ("teson/train/script/catch_up.cpp", "if (round.kind == Round::Kind::empty_step)", "if (false)")],
+    # These two are in the simulated actor, and show that its caller notices.
+    "replicated: a call is lost, since a resumed worker goes on with the next one": [
+        ("tests/simulation/small_script.cpp", "if (host_.front != nullptr) return serve_calls();",
+         "if (host_.front != nullptr) { state_.call += !saved.empty() && state_.call < calls_.size(); return serve_calls(); }")],
+    "replicated: a call is doubled, since a resumed worker asks for the last one again": [
+        ("tests/simulation/small_script.cpp", "if (host_.front != nullptr) return serve_calls();",
+         "if (host_.front != nullptr) { state_.call -= state_.call > 1; return serve_calls(); }")],
+}
 TORCHRUN_BUGS = {
     "torchrun: both hosts of a failed pair are blamed": [
         ("teson/cluster/torchrun/pairing.cpp", "std::ranges::count_if(rates_.at(node), is_good) >= 2", "!rates_.at(node).empty()")],
@@ -190,7 +207,7 @@ def link_with(build, texts, target):
 def main():
     build = pathlib.Path(sys.argv[1]).resolve()
     parts = [word for word in sys.argv[2:] if word != "--update-seeds"] or [""]
-    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS, **TORCHRUN_BUGS, **CONTROLLER_BUGS}.items()
+    bugs = {name: changed_texts(changes) for name, changes in {**BUGS, **SCRIPT_BUGS, **REPLICATED_BUGS, **TORCHRUN_BUGS, **CONTROLLER_BUGS}.items()
             if any(part in name for part in parts)}
     for part in parts:
         if not any(part in name for name in bugs):
@@ -203,6 +220,7 @@ def main():
             began = time.monotonic()
             kind = "--scripted" if name in SCRIPT_BUGS else "--torchrun" if name in TORCHRUN_BUGS else ""
             kind = "--controllers" if name in CONTROLLER_BUGS else kind
+            kind = "--replicated" if name in REPLICATED_BUGS else kind
             program = f"./{PROGRAM} {kind}"
             found = run(f"{program} --seeds 1 --first {seeds.get(name, 1)}", folder)
             if found.returncode == 0:

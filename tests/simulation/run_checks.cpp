@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <iterator>
 #include <numeric>
 #include <span>
 #include <utility>
@@ -40,8 +41,11 @@ class Checks {
     if (std::ranges::none_of(script.first_leaders(), gives_weights) && !has_told_of_doubt())
       fault("the weights are not those of the script in one process");
     std::erase_if(calls, [](const auto& call) { return call.kind != ScriptCall::Kind::step; });
-    check_end(std::ssize(calls));
-    if (expected_.records) check_script_records(calls);
+    if (script.front() && expected_.audits_pass)
+      std::ranges::copy(script.front()->wrong_answers(), std::back_inserter(faults_));
+    // Only the records tell how many empty steps an actor has taken.
+    check_end(script.front() ? std::max(end_.step, std::ssize(calls)) : std::ssize(calls));
+    if (expected_.records) check_script_records(std::move(calls));
     check_failures();
     return std::move(faults_);
   }
@@ -148,17 +152,20 @@ class Checks {
     return lanes;
   }
 
-  void check_script_records(const ScriptCalls& steps) {
+  void check_script_records(ScriptCalls steps) {
     const auto metrics = job::read_step_records(paths_.metrics());
     const auto ledger = job::read_ledger(paths_.ledger());
+    for (std::size_t i = 0; metrics && i < metrics->size() && i <= steps.size(); ++i) {
+      if ((*metrics)[i].is_empty) steps.emplace(steps.begin() + static_cast<std::ptrdiff_t>(i));
+    }
     if (!metrics || !ledger || metrics->size() != steps.size() || ledger->size() != steps.size())
       return fault("the metrics or the ledger do not have one line for each step");
     std::int64_t tokens = 0;  // one for each item
     for (std::size_t i = 0; i < steps.size(); ++i) {
       const job::StepRecord& record = (*metrics)[i];
       tokens += std::ssize(steps[i].items);
-      if (std::cmp_not_equal(record.step, i + 1) || record.loss != script_loss(steps[i]) ||
-          record.tokens != tokens)
+      if (std::cmp_not_equal(record.step, i + 1) || record.tokens != tokens ||
+          (!record.is_empty && record.loss != script_loss(steps[i])))
         fault("metrics.jsonl has the wrong line " + job::to_json(record));
       if ((*ledger)[i].step != record.step || !has_each_once((*ledger)[i], steps[i].items))
         fault("the ledger has the wrong line " + job::to_json((*ledger)[i]));

@@ -28,7 +28,8 @@ constexpr std::uint64_t entry_items_max = 24;
 
 }  // namespace
 
-ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, bool is_brief)
+ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, Workload workload,
+                         bool is_brief)
     : random_(random), steps_(config.train.steps) {
   const int lanes = 4 + static_cast<int>(random.below(5));
   calls_ = draw_script(random, steps_, lanes);
@@ -37,6 +38,7 @@ ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, 
     const auto place = 1 + static_cast<std::ptrdiff_t>(random.below(calls_.size()));
     calls_.insert(calls_.begin() + place, {ScriptCall::Kind::pause});
   }
+  if (workload == Workload::replicated_actor) front_.emplace(random, calls_);
   std::int64_t limit = job::steps_unknown;
   if (!is_brief && random.below(6) == 0)
     limit = 1 + static_cast<std::int64_t>(random.below(static_cast<std::uint64_t>(steps_)));
@@ -54,6 +56,7 @@ ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, 
 }
 
 void ScriptedJob::draw_flaw(std::uint64_t seed, job::Config& config) {
+  if (front_) return;  // A replacement that joins an idle actor has no gradient to reproduce.
   CounterRandom random({seed, 13});
   if (random.below(4) == 0) {
     lost_ = static_cast<LostState>(1 + random.below(3));
@@ -86,6 +89,7 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
   host.miscomputes = worker.miscomputes;
   host.lost = lost_;
   host.fabric = worker.fabric;
+  host.front = front_ ? &*front_ : nullptr;
   host.pause = [this] { pause(); };
   host.reached = [&](ScriptHost::Moment moment) {
     Visits& visits = visits_.at(static_cast<std::size_t>(moment));

@@ -10,9 +10,13 @@
 #include "teson/base/clock.h"
 #include "teson/base/random.h"
 #include "teson/job/config.h"
+#include "tests/simulation/small_front.h"
 #include "tests/simulation/small_script.h"
 
 namespace teson::simulation {
+
+/// What the workers run: the trainer, a script, or a script that serves a replicated actor's calls.
+enum class Workload : std::uint8_t { trainer, script, replicated_actor };
 
 /// What makes a simulated run one of `teson launch`: its script, and what its workers have done.
 class ScriptedJob {
@@ -22,7 +26,8 @@ class ScriptedJob {
 
   /// Makes `config` that of a script with as many steps. Unless the run `is_brief`, the script may
   /// pause, and its first sessions may have a limit of steps. `random` outlives this.
-  ScriptedJob(CounterRandom& random, job::Config& config, int hosts, bool is_brief);
+  ScriptedJob(CounterRandom& random, job::Config& config, int hosts, Workload workload,
+              bool is_brief);
 
   /// In some seeds, replacements lack state. In others, one worker spins for ever while nothing
   /// else goes wrong.
@@ -55,6 +60,7 @@ class ScriptedJob {
   }
 
   const ScriptCalls& calls() const { return calls_; }
+  const std::optional<SmallFront>& front() const { return front_; }
   std::int64_t steps() const { return steps_; }
   /// The processes that have computed the script's first call.
   const std::set<std::uint64_t>& first_leaders() const { return first_leaders_; }
@@ -70,6 +76,7 @@ class ScriptedJob {
   CounterRandom& random_;
   std::int64_t steps_;
   ScriptCalls calls_;
+  std::optional<SmallFront> front_;
   bool has_late_workers_ = false;
   LostState lost_ = LostState::none;
   std::optional<std::int64_t> items_until_spin_;

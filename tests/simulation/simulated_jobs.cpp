@@ -2,6 +2,7 @@
 // (job_scenario.h). --verbose: shows what processes say. --replicas N: a job of that size without
 // faults, whose messages and bytes are printed. --scripted: jobs of `teson launch`. --torchrun:
 // jobs of `teson torchrun` (torchrun_job.h). --controllers: takeovers, and stops during recoveries.
+// --replicated: replicated actors (small_front.h).
 // --restart-of N: a job of `teson torchrun` on so many nodes, whose restart is timed.
 #include <filesystem>
 #include <string>
@@ -64,14 +65,17 @@ int main(int argc, char** argv) {
   cluster::raise_limits();
   const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
   const auto nodes = static_cast<int>(actor::testing::number(argc, argv, "--restart-of", 0));
-  const bool is_scripted = actor::testing::has_flag(argc, argv, "--scripted");
+  auto workload = simulation::Workload::trainer;
+  if (actor::testing::has_flag(argc, argv, "--scripted")) workload = simulation::Workload::script;
+  if (actor::testing::has_flag(argc, argv, "--replicated"))
+    workload = simulation::Workload::replicated_actor;
   return sim::testing::run_seeds(argc, argv, [&](std::uint64_t seed, bool verbose) {
     if (actor::testing::has_flag(argc, argv, "--torchrun"))
       return simulate<simulation::TorchrunJob>(seed, verbose, /*is_large=*/false);
     auto outcome = nodes > 0
                        ? simulate<simulation::TorchrunJob>(seed, verbose, /*is_large=*/true, nodes)
                        : simulate<simulation::JobScenario>(
-                             seed, verbose, replicas > 0, replicas, is_scripted,
+                             seed, verbose, replicas > 0, replicas, workload,
                              actor::testing::has_flag(argc, argv, "--controllers"));
     if (replicas + nodes > 0 && outcome.good && !verbose) fmt::print("{}\n", outcome.summary);
     return outcome;

@@ -4,6 +4,7 @@
 #include <array>
 #include <cstring>
 #include <memory>
+#include <optional>
 #include <span>
 
 #include <fmt/format.h>
@@ -11,6 +12,7 @@
 #include "teson/base/hash.h"
 #include "teson/net/codec.h"
 #include "tests/simulation/blocking_fabric.h"
+#include "tests/simulation/small_front.h"
 
 namespace teson::simulation {
 namespace {
@@ -53,6 +55,7 @@ class SmallScript final : public train::Script {
   }
 
   Result<std::string> compute(const train::Item& item) override {
+    if (poll_waits_) return ask_front(*poll_waits_);
     const std::uint64_t digest = call().items.at(item.index);
     const std::size_t parts = own_elements() / part_elements;
     TESON_TRY(wave_, group().all_gather(digest));
@@ -64,7 +67,9 @@ class SmallScript final : public train::Script {
       if (has_item && part == std::max<std::size_t>(parts, 2) - 2) host_.work(call(), item);
       add_gradient(item, part * part_elements, (part + 1) * part_elements);
     }
-    const std::uint64_t result = state_.call == 0 ? host_.process : item_result(digest, weights());
+    const auto recorded = host_.front != nullptr ? host_.front->first_value() : std::nullopt;
+    const std::uint64_t result =
+        state_.call == 0 ? recorded.value_or(host_.process) : item_result(digest, weights());
     return net::encode(Value{result, item_loss(digest), host_.process});
   }
 
@@ -127,6 +132,7 @@ class SmallScript final : public train::Script {
       if (rank_.order().others_train && rank_.rounds().is_following()) lost_ = host_.lost;
       if (lost_ == LostState::refusal) return fail(ErrorKind::invalid, "the loop has other data");
     }
+    if (host_.front != nullptr) return serve_calls();
     for (; state_.call < calls_.size(); ++state_.call) {
       if (call().kind == Kind::pause) {
         host_.pause();
@@ -140,6 +146,46 @@ class SmallScript final : public train::Script {
     return {};
   }
 
+  // The loop of python/teson/replicated/worker.py. A real actor ends only with a stop.
+  Result<void> serve_calls() {
+    while (true) {
+      host_.reached(Moment::boundary);
+      TESON_TRY_VOID(rank_.rounds().boundary());
+      if (rank_.rounds().stopped()) return {};
+      for (const std::int64_t step = rank_.step(); rank_.step() == step;) {
+        TESON_TRY(const train::Values polled, poll(/*waits=*/true));
+        if (!polled.at(0).empty()) {
+          TESON_TRY(state_.call, net::decode<std::size_t>(polled[0]));
+          if (state_.call == calls_.size()) return {};
+          if (!call().items.empty()) TESON_TRY_VOID(run_round());
+          answer_ = {state_.call++, sha256_of(weights()), first_value_};
+        }
+        if (!polled.at(1).empty() && rank_.step() == step)
+          TESON_TRY_VOID(run_own_round(train::Round::Kind::empty_step));
+      }
+      if (answer_) TESON_TRY_VOID(poll(/*waits=*/false));
+    }
+  }
+
+  Result<train::Values> poll(bool waits) {
+    poll_waits_ = waits;
+    auto values = run_own_round(train::Round::Kind::poll);
+    poll_waits_.reset();
+    answer_.reset();
+    host_.reached(Moment::after_round);
+    return values;
+  }
+
+  std::string ask_front(bool waits) {
+    const bool has_call = group().leads() && host_.front->exchange(state_.call, answer_, waits);
+    return has_call ? net::encode(state_.call) : "";
+  }
+
+  // The claims leave out the number of calls, so that only the answers show a lost or doubled one.
+  Result<train::Values> run_own_round(train::Round::Kind kind) {
+    return rank_.rounds().run({.kind = kind, .claims = "call\tthe end of a call\n", .items = {0}});
+  }
+
   Result<void> run_round() {
     using enum train::Round::Kind;
     const auto steps = std::ranges::count(calls_, Kind::step, &ScriptCall::kind);
@@ -149,13 +195,14 @@ class SmallScript final : public train::Script {
                              .claims = fmt::format("call\tline {0}\nthe code\t{0}\n", state_.call),
                              .items = call().items,
                              .elements = own_elements(),
-                             .steps_planned = steps,
-                             .is_last = rank_.step() + 1 == steps};
+                             .steps_planned = host_.front != nullptr ? 0 : steps,
+                             .is_last = rank_.step() - rank_.empty_steps() + 1 == steps};
     TESON_TRY(const train::Values values, rank_.rounds().run(round));
     for (std::size_t i = 0; i < call().elements; ++i)
       state_.weights[i] += static_cast<std::uint64_t>(gradient_[i]);
     for (const std::string& text : values) {
       TESON_TRY(const auto value, net::decode<Value>(text));
+      if (state_.call == 0) first_value_ = value.result;
       stir(state_.weights, value.result);
       state_.timings = mix({state_.timings, value.timing});
     }
@@ -190,6 +237,10 @@ class SmallScript final : public train::Script {
   std::vector<std::uint64_t> wave_;  ///< the items that the replica is computing
   std::vector<float> gradient_;
   LostState lost_ = LostState::none;
+  // Of a replicated actor.
+  std::optional<bool> poll_waits_;  ///< set during a poll
+  std::optional<SmallFront::Answer> answer_;
+  std::uint64_t first_value_ = 0;
 };
 
 }  // namespace

@@ -12,6 +12,7 @@
 namespace teson::simulation {
 
 class BlockingFabric;
+class SmallFront;
 
 /// A script for `teson launch` is a list of these. It begins with a `once`, whose value differs
 /// between processes, and from which its weights come. All later values and gradients change them.
@@ -38,6 +39,7 @@ struct ScriptHost {
   std::function<bool(std::uint64_t steps)> miscomputes;
   LostState lost = LostState::none;
   const BlockingFabric* fabric = nullptr;  ///< null: workers need only sockets
+  SmallFront* front = nullptr;             ///< set if the script serves a replicated actor's calls
   std::function<void()> pause;
   /// Is told where the script is, so that a fault can strike there.
   enum class Moment : std::uint8_t { after_round, gradient, boundary, save, entry };

@@ -74,7 +74,7 @@ Result<void> Rounds::enter_epoch() {
 }
 
 Result<void> Rounds::begin_epoch(bool was_learner) {
-  is_new_epoch_ = true;
+  is_new_epoch_ = has_new_holders_ = true;
   if (options_.events.entered) options_.events.entered(holders_.epoch().epoch, was_learner);
   TESON_TRY_VOID(holders_.meet());
   if (!holders_.has_learners()) catch_up_.close();
@@ -148,11 +148,11 @@ Result<Values> Rounds::map(ItemValues& known) {
   return values;
 }
 
-// The controller counts a session as running from its first step on.
+// For the controller, a session has begun, and a recovery has ended, only with the next step.
 bool Rounds::wants_step() {
   if (!stepped_at_ || options_.requests->stop) return true;
   if (now() - *stepped_at_ < step_awaited) return false;
-  if (options_.requests->checkpoint && !step_.has_diverged()) return true;
+  if (has_new_holders_ || (options_.requests->checkpoint && !step_.has_diverged())) return true;
   if (holders_.has_learners()) return catch_up_.wants_step();
   return options_.events.wants_to_leave && options_.events.wants_to_leave(holders_.epoch());
 }
@@ -196,6 +196,7 @@ Result<Values> Rounds::step() {
   TESON_TRY_VOID(catch_up_.log(values));
   log_.reset(0);
   stepped_at_ = now();
+  has_new_holders_ = false;
   // What an earlier step has asked for is still due if no boundary has come since.
   outcome.stop |= (outcome_ && outcome_->stop) || outcome.step >= replica_.config().train.steps;
   outcome.checkpoint |= (outcome_ && outcome_->checkpoint) ||

@@ -75,6 +75,7 @@ class Rounds {
   std::optional<job::RunEnd> stopped_;
   bool has_taken_last_step_ = false;
   std::optional<Instant> stepped_at_;         ///< of the latest step, taken or followed
+  bool has_new_holders_ = false;              ///< since that step
   bool is_new_epoch_ = false;                 ///< no round has been computed in it yet
   std::optional<quorum::Outcome> outcome_;    ///< of a step that no boundary has followed yet
   std::optional<std::int64_t> committed_in_;  ///< the epoch whose votes have committed that step

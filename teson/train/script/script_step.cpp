@@ -35,11 +35,15 @@ Result<void> ScriptStep::begin_epoch() {
       holders_.leads() && replica_.group().leads())
     membership_.announce(
         "all-reduces through host memory, which is much slower than NCCL (docs/guides/gpu.md)");
+  TESON_TRY_VOID(auditor_.begin_epoch(holders_.ranks(), holders_.epoch(), /*is_last=*/false));
+  const TrainingState& state = replica_.state();
   for (int rank = 0; rank < holders_.ranks().size(); ++rank) {
-    if (holders_.joined_at(rank) == replica_.state().step)
-      voter_.state_copied(replica_.state().step);
+    if (holders_.joined_at(rank) != state.step) continue;
+    voter_.state_copied(state.step);
+    // If its witness was an empty step, the newcomer has yet to reproduce a gradient.
+    if (state.empty_steps > 0) auditor_.audit_next_step();
   }
-  return auditor_.begin_epoch(holders_.ranks(), holders_.epoch(), /*is_last=*/false);
+  return {};
 }
 
 void ScriptStep::prepare_buffers() {

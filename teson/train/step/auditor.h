@@ -40,6 +40,8 @@ class Auditor {
   /// after their last step (`is_last`). An audit waits for a second replica, and for the end
   /// of an interrupted step.
   Result<void> audit_if_due(comm::Communicator& column, const Epoch& epoch, bool is_last);
+  /// Makes an audit due, as it is before the members' first step. All members make this call.
+  void audit_next_step() { has_audited_ = false; }
   /// Whether the epoch could audit steps that no audit has covered yet.
   bool has_unaudited_steps(const Epoch& epoch) const;
 

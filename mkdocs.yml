@@ -110,6 +110,7 @@ nav:
       - Formats:
           - formats/run_folder.md
           - formats/checkpoint.md
+          - formats/journal.md
           - formats/tokens.md
           - formats/model.md
           - formats/admin.md

@@ -51,7 +51,7 @@ def _on_host(leaf: object) -> object:
 
 def _earlier_outcome(data: bytes | memoryview) -> Outcome | None:
     outcome = codec.decode(memoryview(data)) if data else None
-    if data and not isinstance(outcome, Outcome):
+    if outcome is not None and not isinstance(outcome, Outcome):
         raise Refusal(
             "the journal has an outcome of an unknown form; use the release that wrote it"
         )

@@ -110,11 +110,14 @@ def _records_in(path: Path) -> Iterator[_Record]:
             offset = record.offset + record.size
 
 
-def _has_header_after(path: Path, offset: int) -> bool:
+def _is_damaged_from(path: Path, offset: int, may_be_torn: bool) -> bool:
+    """Only zeros may follow the valid records, or else one record that a crash has torn."""
     with path.open("rb") as file:
-        file.seek(offset + 1)
+        file.seek(offset)
         rest = file.read()
-    at = rest.find(_MAGIC)
+    if not may_be_torn:
+        return rest.count(0) != len(rest)
+    at = rest.find(_MAGIC, 1)
     while at >= 0 and not _parse_header(rest[at : at + _HEADER_BYTES], at):
         at = rest.find(_MAGIC, at + 1)
     return at >= 0
@@ -138,8 +141,9 @@ class Journal:
         self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            for path in sorted(folder.glob("[0-9]" * 16 + _SUFFIX)):
-                self._load(path)
+            paths = sorted(folder.glob("[0-9]" * 16 + _SUFFIX))
+            for path in paths:
+                self._load(path, is_last=path == paths[-1])
             if self._segments:
                 self._open_last()
         except BaseException:
@@ -165,7 +169,7 @@ class Journal:
             f"newest checkpoint and lose the later calls, move '{self.folder}' away"
         )
 
-    def _load(self, path: Path) -> None:
+    def _load(self, path: Path, is_last: bool) -> None:
         segment = _Segment(path, int(path.stem))
         if self._segments and segment.first != self.end:
             raise self._damaged(path, f"call {self.end} should come before that file")
@@ -173,25 +177,33 @@ class Journal:
         self._segments.append(segment)
         records = list(_records_in(path))
         if records and _payload(path, records[-1]) is None:
-            records.pop()  # A crash has torn this record, unless another record follows it.
+            records.pop()
         for record in records:
             if record.kind == Kind.CALL and record.number != self.end:
                 raise self._damaged(path, f"it has call {record.number} instead of {self.end}")
             self.end += record.kind == Kind.CALL
             segment.add(record)
-        if _has_header_after(path, segment.end):
+        if _is_damaged_from(path, segment.end, may_be_torn=is_last):
             raise self._damaged(path, f"the record at byte {segment.end} is not valid")
 
     def _open_last(self) -> None:
+        """Cuts off whatever follows the last segment's records."""
         segment = self._segments[-1]
-        file = os.open(segment.path, os.O_RDWR)
-        self._close_last()
-        self._file = file
-        os.ftruncate(file, segment.end)
+        if self._file < 0:
+            self._file = os.open(segment.path, os.O_RDWR)
+        os.ftruncate(self._file, segment.end)
         self._allocated = segment.end
+        with contextlib.suppress(OSError):
+            self._allocate(segment.end + _RESERVE_BYTES)
+
+    def _allocate(self, size: int) -> None:
+        os.posix_fallocate(self._file, self._allocated, size - self._allocated)
+        self._allocated = size
 
     def _close_last(self) -> None:
         if self._file >= 0:
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._file, self._segments[-1].end)
             os.close(self._file)
             self._file = -1
 
@@ -205,6 +217,7 @@ class Journal:
         except OSError:
             path.unlink()
             raise
+        self._close_last()
         self._segments.append(_Segment(path, first))
         self.end = first
         self._open_last()
@@ -226,14 +239,13 @@ class Journal:
         header = _header(kind, number, payload)
         end = segment.end + len(header) + len(payload)
         if end + reserve > self._allocated:
-            os.posix_fallocate(self._file, segment.end, end + 2 * reserve - segment.end)
-            self._allocated = end + 2 * reserve
+            self._allocate(end + 2 * reserve)
         try:
             _write_at(self._file, segment.end, [header, payload])
             os.fdatasync(self._file)
         except OSError as error:
             try:
-                self._open_last()  # This cuts the record off.
+                self._open_last()
                 os.fdatasync(self._file)
             except OSError:
                 raise self._damaged(segment.path, f"a write has failed ({error})") from error
@@ -264,9 +276,6 @@ class Journal:
             _sync_folder(self.folder)  # A crash must not leave a gap between segments.
 
     def close(self) -> None:
-        if self._file >= 0:
-            with contextlib.suppress(OSError):
-                os.ftruncate(self._file, self._segments[-1].end)
         self._close_last()
         os.close(self._lock)
 

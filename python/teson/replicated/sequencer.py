@@ -8,13 +8,14 @@ import threading
 from concurrent.futures import Future, InvalidStateError
 from typing import Callable, NamedTuple
 
-from teson.actor import SupervisionError, services
+from teson.actor import SupervisionError, codec, services
 
 from .journal import DamagedJournal, Journal, Kind
 from .link import NO_CALL, WAIT_SECONDS, Order, Request
 from .pruning import Pruner
 
 _VOID = b""  # the outcome of a call that the workers skip
+_UNKNOWN = codec.encode(None)  # the outcome of a call that is only known to have run
 
 
 class _Pending(NamedTuple):
@@ -113,10 +114,10 @@ class Sequencer:
                 journal.add_outcome(key, request.outcome)
             self._finish(key, answer)
         # A checkpoint can have a call whose answer never arrived.
-        for number in range(max(self._needed, journal.first), request.number):
-            if number in self._pending:
-                lost = RuntimeError("the call has taken effect, but its answer was lost")
-                self._finish(number, lost)
+        last = request.number - 1
+        if last >= journal.first and not journal.has(Kind.OUTCOME, last):
+            journal.add_outcome(last, _UNKNOWN)
+            self._finish(last, RuntimeError("the call has taken effect, but its answer was lost"))
         self._needed = request.number
         self._pruner.note(request.step, request.number)
         self._changed.notify_all()

@@ -1,0 +1,152 @@
+"""Measures calls of a replicated actor on two replicas, beside an ordinary actor and a script.
+
+Prints a JSON line for each figure. CPU times are sums over this program and all its descendants.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pathlib
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from typing import Any, Callable
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "build/release/python"))
+import torch
+
+import teson
+from teson.actor import Actor, endpoint, this_host
+
+CALLS, TENSORS, STEPS = (500, 20, 20) if "--quick" in sys.argv else (3000, 100, 60)
+REPEATS = 3
+OPTIONS = ["--set=train.device=cpu", "--set=cluster.heartbeat_ms=1000"]
+
+
+class Learner(Actor):
+    """Trains a transformer of 3 million parameters on four microbatches of 512 tokens."""
+
+    def __init__(self) -> None:
+        self.job = teson.join()
+        torch.manual_seed(0)
+        layer = torch.nn.TransformerEncoderLayer(256, 4, 768, dropout=0, batch_first=True)
+        body = torch.nn.TransformerEncoder(layer, 4, enable_nested_tensor=False)
+        self.model = torch.nn.Sequential(
+            torch.nn.Embedding(1000, 256), body, torch.nn.Linear(256, 1000)
+        )
+        self.optimizer = torch.optim.AdamW(self.model.parameters())
+        self.job.keep(model=self.model, optimizer=self.optimizer)
+
+    @endpoint
+    def nothing(self) -> None:
+        pass
+
+    @endpoint
+    def last(self, tensor: torch.Tensor) -> float:
+        return float(tensor[-1])
+
+    @endpoint
+    def update(self, microbatches: list[torch.Tensor]) -> float:
+        losses = self.job.accumulate(self.backward, microbatches)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        return sum(losses)
+
+    def backward(self, tokens: torch.Tensor) -> float:
+        loss = torch.nn.functional.cross_entropy(self.model(tokens).flatten(0, 1), tokens.flatten())
+        torch.autograd.backward(loss)
+        return loss.item()
+
+
+def microbatches() -> list[torch.Tensor]:
+    return list(torch.randint(1000, (4, 4, 128), generator=torch.Generator().manual_seed(0)))
+
+
+def cpu_seconds(pid: int) -> float:
+    """Returns the CPU time of a process's threads, and of its living descendants."""
+    total = 0.0
+    for task in pathlib.Path(f"/proc/{pid}/task").glob("*"):
+        with contextlib.suppress(OSError):
+            total += int((task / "schedstat").read_text().split()[0]) / 1e9
+            total += sum(cpu_seconds(int(each)) for each in (task / "children").read_text().split())
+    return total
+
+
+def cpu_ms(call: Callable[[], Any], count: int) -> float:
+    """Returns the median over several series of the CPU time for one call."""
+    call().get()
+    series = []
+    for _ in range(REPEATS):
+        began = cpu_seconds(os.getpid())
+        for _ in range(count):
+            call().get()
+        series.append((cpu_seconds(os.getpid()) - began) / count * 1e3)
+    return statistics.median(series)
+
+
+def median_step(times: list[float]) -> float:
+    return statistics.median(after - before for before, after in zip(times, times[1:]))
+
+
+def launched_loop() -> None:
+    """Runs under `teson launch`."""
+    learner: Any = Learner()
+    items = microbatches()
+    times = []
+    for _ in learner.job.steps(range(STEPS)):
+        learner.update(items)
+        times.append(time.perf_counter())
+    print("median step", median_step(times))
+
+
+def launched_step_seconds(folder: str) -> float:
+    command = [str(teson.PROGRAM), "launch", "--replicas=2", f"--run-dir={folder}/script", *OPTIONS]
+    command += [__file__, "--loop", *sys.argv[1:]]
+    environment = os.environ | {"TESON_PYTHON": sys.executable}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    return float((done.stdout + done.stderr).partition("median step")[2].split()[0])
+
+
+def report(name: str, value: float, unit: str) -> None:
+    print(json.dumps({"name": f"replicated.{name}", "value": value, "unit": unit}), flush=True)
+
+
+def main(folder: str) -> None:
+    os.environ.update(TESON_ACTOR_DIR=f"{folder}/actors", OMP_NUM_THREADS="1")
+    tensor = torch.zeros(2_500_000)
+    procs = this_host().spawn_procs()
+    ordinary = procs.spawn("ordinary", Learner)
+    report("ordinary_empty_call.cpu_ms", cpu_ms(ordinary.nothing.call_one, CALLS), "ms")
+    ordinary_ms = cpu_ms(lambda: ordinary.last.call_one(tensor), TENSORS)
+    report("ordinary_10_mb_call.cpu_ms", ordinary_ms, "ms")
+    procs.stop().get()
+
+    learner = this_host().spawn_replicated(
+        "learner", Learner, run_dir=f"{folder}/actor", replicas=2, options=OPTIONS
+    )
+    report("empty_call.cpu_ms", cpu_ms(learner.nothing.call_one, CALLS), "ms")
+    replicated_ms = cpu_ms(lambda: learner.last.call_one(tensor), TENSORS)
+    report("10_mb_call.cpu_ms", replicated_ms, "ms")
+    report("10_mb_call.of_ordinary", replicated_ms / ordinary_ms, "ratio")
+    if "--calls-only" in sys.argv:
+        return
+    items = microbatches()
+    times = []
+    for _ in range(STEPS):
+        learner.update.call_one(items).get()
+        times.append(time.perf_counter())
+    learner.stop().get()
+    report("step.p50_ms", median_step(times) * 1e3, "ms")
+    report("throughput.of_script", launched_step_seconds(folder) / median_step(times), "ratio")
+
+
+if __name__ == "__main__":
+    if "--loop" in sys.argv:
+        launched_loop()
+    else:
+        with tempfile.TemporaryDirectory(prefix="teson-bench-") as temporary:
+            main(temporary)

@@ -1,0 +1,174 @@
+"""The front against a model of the workers, with either side dying at any moment."""
+
+import os
+import random
+import socket
+import threading
+
+import pytest
+from sweeps import SEED
+
+from teson.actor import SupervisionError
+from teson.replicated import sequencer as sequencing
+from teson.replicated.journal import Journal
+from teson.replicated.link import NO_CALL, Link, Listener, Request
+from teson.replicated.pruning import Pruner
+from teson.replicated.sequencer import Sequencer
+
+pytestmark = pytest.mark.one_process
+
+
+@pytest.fixture(autouse=True)
+def without_waits(monkeypatch):
+    monkeypatch.setattr(sequencing, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(os, "fdatasync", lambda _: None)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+class World:
+    """The actor's state is the list of the calls that it has run, and that is also each answer."""
+
+    def __init__(self, folder, limit=1 << 20):
+        self.folder = folder
+        self.limit = limit
+        self.failures = []
+        self.saved = []  # the checkpoints: a folder, and the workers' state
+        self.journal = None
+        self.incarnation = 0
+        self.start_program()
+
+    def start_program(self):
+        if self.journal:
+            self.journal.close()
+        self.journal = Journal(self.folder / "journal", self.limit)
+        pruner = Pruner(self.journal, self.folder / "checkpoints", self.request_checkpoint)
+        self.front = Sequencer(self.journal, pruner, self.failures.append)
+        self.start_job()
+
+    def start_job(self, newest=-1):
+        if len(self.saved) < -newest:
+            newest = -1
+        if newest < -1:
+            self.saved.pop()[0].rmdir()
+        self.step, self.number, self.calls = self.saved[-1][1] if self.saved else (0, 1, ())
+        self.incarnation += 1
+        self.answer = None
+        self.wants_checkpoint = False
+
+    def request_checkpoint(self):
+        self.wants_checkpoint = True
+
+    def save(self):
+        self.step += 1
+        path = self.folder / f"checkpoints/inc-{self.incarnation:06}-step-{self.step:012}"
+        path.mkdir(parents=True)
+        self.saved.append((path, (self.step, self.number, self.calls)))
+        if len(self.saved) > 2:
+            self.saved.pop(0)[0].rmdir()
+        self.wants_checkpoint = False
+
+    def poll(self, leader_dies=False):
+        key, answer = self.answer or (None, b"")
+        order = self.front.exchange(Request(self.number, self.step, True, key, b"ran"), answer)
+        if leader_dies:  # The next leader repeats the request.
+            return
+        self.answer = None
+        if order.key > 0:
+            self.number = order.key + 1
+            self.calls += (bytes(order.call),) if order.call else ()
+        if order.key != NO_CALL and order.call:
+            self.answer = order.key, b",".join(self.calls)
+
+    def read(self):
+        answer = self.front.submit(b"read", is_read=True)
+        for _ in range(1000):
+            self.poll()
+            if answer.done():
+                return answer.result().split(b",")
+        raise AssertionError(self.failures)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_an_answered_call_has_taken_effect_exactly_once(tmp_path, seed):
+    dice = random.Random(f"{SEED} {seed}")
+    world = World(tmp_path)
+    answers = {}
+    for turn in range(1500):
+        kind = dice.randrange(100)
+        if kind < 20:
+            answers[b"%d" % turn] = world.front.submit(b"%d" % turn, is_read=False)
+        elif kind < 95:
+            world.poll(leader_dies=kind < 25)
+            if world.wants_checkpoint:
+                world.save()
+        elif kind == 95:
+            world.save()
+        elif kind == 96:
+            world.front.blame_running_call("a segfault")
+            world.start_job()
+        elif kind == 97:
+            world.front.forget_running_call()
+            world.start_job(newest=-2 if len(world.saved) > 1 else -1)
+            world.poll()
+            world.save()
+        elif kind == 98:
+            world.start_program()
+
+    calls = world.read()
+    assert not world.failures and world.journal.first > 1
+    assert calls == sorted(set(calls), key=int)
+    answered = {call: each for call, each in answers.items() if each.done()}
+    assert len(answered) > 100
+    for call, answer in answered.items():
+        if not answer.exception():
+            assert answer.result().split(b",") == calls[: calls.index(call) + 1]
+        else:
+            assert (call in calls) == ("has taken effect" in str(answer.exception()))
+
+
+def test_a_full_journal_refuses_calls_until_checkpoints_cover_it(tmp_path):
+    world = World(tmp_path)
+    world.poll()
+    large = bytes(300_000)
+    answers = [world.front.submit(large, is_read=False) for _ in range(4)]
+    assert "journal_bytes_max" in str(answers[3].exception(0)) and not answers[2].done()
+    assert len(world.read()) == 3 and world.wants_checkpoint
+    for _ in range(2):
+        world.save()
+        world.poll()
+    assert not world.front.submit(large, is_read=False).done()
+    assert len(world.read()) == 4
+
+
+def test_a_checkpoint_that_the_journal_does_not_reach_fails_the_actor(tmp_path):
+    world = World(tmp_path)
+    world.poll()
+    world.saved.append((tmp_path, (5, 3, (b"a", b"b"))))
+    world.start_program()
+    answers = [world.front.submit(b"new", is_read=False) for _ in range(3)]
+    world.poll()
+    assert "continues with call 3" in world.failures[0]
+    assert all(isinstance(each.exception(0), SupervisionError) for each in answers)
+
+
+def test_the_link_serves_only_those_who_know_the_secret():
+    served = threading.Semaphore(0)
+
+    def echo(link):
+        served.release()
+        link.send([b"<", link.recv_bytes(), b">"])
+
+    listener = Listener("127.0.0.1", echo)
+    host, port, _ = listener.description.split()
+    with pytest.raises((ConnectionError, EOFError)):
+        Link.connect(f"{host} {port} another")
+    with socket.create_connection((host, int(port))) as stranger:
+        stranger.sendall(b"\xff" * 8)
+        while stranger.recv(1000):
+            pass
+    assert not served.acquire(blocking=False)
+    link = Link.connect(listener.description)
+    message = os.urandom(20 << 20)
+    link.send_bytes(message)
+    assert link.recv_bytes() == b"<" + message + b">"
+    listener.close()

@@ -14,6 +14,9 @@ namespace teson::train {
 
 class StateLoan;
 
+/// Stands for the digest of a gradient that proves nothing, since its input was not the original.
+inline constexpr std::uint64_t unknown_digest = 0;
+
 /// What the all-reduce, votes, audits and checkpoints need of a rank, whoever owns its model:
 /// Tesón (Replica) or a user's script (ScriptReplica).
 class Participant {
@@ -31,7 +34,7 @@ class Participant {
   /// ShardedState::digest_parts, and another one after the next step.
   virtual Result<std::uint64_t> digest(bool whole) const = 0;
   /// For an audit, a collective of the group: computes a wave in `gradient`, and returns a digest
-  /// of the result. `distort` injects a fault.
+  /// of the result, or `unknown_digest` on all ranks. `distort` injects a fault.
   virtual Result<std::uint64_t> recompute(int wave, float* gradient, bool distort,
                                           const std::function<void()>& on_progress) const = 0;
 

@@ -222,6 +222,9 @@ Result<Values> CatchUp::replay() {
   }
   TESON_TRY_VOID(step_.adopt_sum(record.memory.get(), logged.values));
   counters() = record.head.counters;
+  if (logged.sample.has_value() &&
+      (own.digest == unknown_digest || logged.sample->digest == unknown_digest))
+    return std::move(logged.values);
   if (logged.sample) TESON_TRY_VOID(expect_same(claims_of(own), claims_of(*logged.sample)));
   return std::move(logged.values);
 }

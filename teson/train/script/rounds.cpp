@@ -1,5 +1,6 @@
 #include "teson/train/script/rounds.h"
 
+#include <algorithm>
 #include <span>
 #include <utility>
 #include <vector>
@@ -7,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
+#include "teson/quorum/deal.h"
 #include "teson/train/script/agreement.h"
 
 namespace teson::train {
@@ -159,6 +161,7 @@ bool Rounds::wants_step() {
 
 Result<ItemValues> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
   const Round& round = replica_.round();
+  if (round.kind == Round::Kind::load) return load_items(done, known);
   const comm::Communicator& replicas = holders_.ranks();
   std::vector<std::size_t> dealt;  // to this replica
   int turn = round.kind == Round::Kind::map ? 0 : holders_.leader();
@@ -177,6 +180,24 @@ Result<ItemValues> Rounds::compute_items(const ItemValues& done, ItemValues& kno
     TESON_TRY_VOID(membership_.check());
   }
   return computed;
+}
+
+// This is the deal of a step that no failure interrupts: see ScriptStep::deal_waves.
+Result<ItemValues> Rounds::load_items(const ItemValues& done, ItemValues& known) {
+  const comm::Communicator& replicas = holders_.ranks();
+  const auto waves = quorum::buddy_deal(quorum::choose_weights(replica_.waves(), replicas.size()));
+  ItemValues loaded;
+  for (const int wave : waves[static_cast<std::size_t>(replicas.rank())]) {
+    const int lane = wave * replica_.group().size() + replica_.group().rank();
+    const std::size_t end = std::min(replica_.first_item(lane + 1), replica_.round().items.size());
+    for (std::size_t index = replica_.first_item(lane); index < end; ++index) {
+      if (done.contains(index)) continue;
+      TESON_TRY(known[index], replica_.compute({.index = index}));
+      loaded[index] = known[index];
+    }
+    TESON_TRY_VOID(membership_.check());
+  }
+  return loaded;
 }
 
 Result<Values> Rounds::step() {

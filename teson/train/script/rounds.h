@@ -57,6 +57,7 @@ class Rounds {
   Result<Values> map(ItemValues& known);
   Result<ItemValues> compute_items(const ItemValues& done, ItemValues& known);
   bool wants_step();
+  Result<ItemValues> load_items(const ItemValues& done, ItemValues& known);
   Result<Values> step();
   Result<void> at_boundary();
   Result<void> finish(const Round& round);

@@ -5,6 +5,7 @@
 #include <functional>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "teson/base/error.h"
@@ -21,6 +22,8 @@ class LaneMemory;
 using Claims = std::string;
 /// What the items of a round have returned, in their order. Only the script can read them.
 using Values = std::vector<std::string>;
+/// The value of an audited item whose input the worker could not load again with the same bits.
+inline constexpr std::string_view unrepeatable_value = "unrepeatable";
 /// Called now and then during a long transfer, so that the worker does not count as hung.
 using OnProgress = std::function<void()>;
 
@@ -36,6 +39,8 @@ struct Round {
     /// not empty if the job needs a boundary, and the script then takes an empty step.
     poll,
     empty_step,  ///< the quorum commits a step without a gradient; its item is not computed
+    /// As `map`, but each item goes to the worker that will compute it in the next step.
+    load,
   };
   Kind kind = Kind::map;
   Claims claims;

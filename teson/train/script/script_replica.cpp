@@ -143,9 +143,14 @@ Result<std::uint64_t> ScriptReplica::digest(bool whole) const {
 // Values may hold timings, so only the gradient counts.
 Result<std::uint64_t> ScriptReplica::recompute(int wave, float* gradient, bool distort,
                                                const OnProgress&) const {
-  TESON_TRY_VOID(compute_wave(wave, {.gradient = gradient, .is_audit = true}));
+  TESON_TRY(const auto values, compute_wave(wave, {.gradient = gradient, .is_audit = true}));
   const Array taken = gradient == nullptr ? lane_memory()->take() : Array();
   if (taken) gradient = taken.get();
+  // Each shard of the gradient is a sum over the items of all ranks.
+  const bool has_other_input = std::ranges::any_of(
+      values, [](const auto& item) { return item.second == unrepeatable_value; });
+  TESON_TRY(const auto by_rank, group_.all_gather(std::uint8_t{has_other_input}));
+  if (std::ranges::max(by_rank) > 0) return unknown_digest;
   if (distort) buffer().distort(gradient);
   return digest_of(arrays_, {gradient, round_->elements});
 }

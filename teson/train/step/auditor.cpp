@@ -74,10 +74,14 @@ Result<void> Auditor::audit(comm::Communicator& column, const Epoch& epoch) {
                           .step = state.step,
                           .clean_step = state.audited_step.value_or(0),
                           .duration = now() - began};
-  if (std::ranges::adjacent_find(found, std::not_equal_to()) == found.end()) {
+  auto known = found;
+  std::erase(known, unknown_digest);
+  if (std::ranges::adjacent_find(known, std::not_equal_to()) == known.end()) {
     has_audited_ = true;
     state.audited_step = state.step;
-    if (column.rank() == 0 && options_.events.audited) options_.events.audited(report);
+    // Without two results to compare, the controller must not take the steps for audited.
+    if (known.size() > 1 && column.rank() == 0 && options_.events.audited)
+      options_.events.audited(report);
     return {};
   }
   for (std::size_t rank = 0; rank < found.size(); ++rank) {
@@ -91,6 +95,8 @@ Result<void> Auditor::audit(comm::Communicator& column, const Epoch& epoch) {
   mismatch_ = std::move(report);
   // The mismatch is reported even if the faulty replica does not survive its examination.
   const auto examined = examine_mismatch(column, epoch);
+  std::erase_if(mismatch_->mismatch,
+                [](const auto& each) { return each.digest == unknown_digest; });
   const auto reported = report_mismatch();
   return examined ? reported : examined;
 }
@@ -99,8 +105,9 @@ Result<void> Auditor::examine_mismatch(comm::Communicator& column, const Epoch& 
   // A bit flip in the weights also changes the gradient. Its report goes first, and so counts.
   TESON_TRY_VOID(voter_.compare_last_states(column, epoch));
   TESON_TRY(const auto repeated, digests(column, epoch));
-  for (std::size_t rank = 0; mismatch_ && rank < repeated.size(); ++rank)
-    mismatch_->mismatch[rank].repeated = repeated[rank];
+  for (std::size_t rank = 0; mismatch_ && rank < repeated.size(); ++rank) {
+    if (repeated[rank] != unknown_digest) mismatch_->mismatch[rank].repeated = repeated[rank];
+  }
   return {};
 }
 
@@ -119,6 +126,7 @@ Result<std::vector<std::uint64_t>> Auditor::digests(comm::Communicator& column,
                                       [this] { membership_.add_progress(); });
   gradients_.drop_lane();
   TESON_TRY_VOID(own);
+  if (*own == unknown_digest) return from_members(column, unknown_digest);
   TESON_TRY(const auto shards, replica_.group().all_gather(*own));
   return from_members(column, hash64(std::as_bytes(std::span(shards))));
 }

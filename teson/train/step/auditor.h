@@ -18,7 +18,8 @@ namespace teson::train {
 
 /// Finds hosts that miscompute, which votes cannot, since each wave of a step is computed once. In
 /// an audit all replicas compute the same sampled wave and compare its bits. That happens between
-/// two steps, in an idle gradient buffer, and changes nothing but TrainingState::audited_step.
+/// two steps, in an idle gradient buffer, and changes nothing but TrainingState::audited_step. A
+/// replica that cannot load the wave's input again with the same bits takes no part.
 ///
 /// The calls are collectives of the group and the column. They return `aborted` after a mismatch,
 /// in every later epoch too: the controller rolls the job back. The arguments outlive it.

@@ -70,7 +70,9 @@ TORCH = Dependency(
         "torch.nn.utils.parametrizations": "_SpectralNorm",
         "torch.utils.data:DataLoader": "__init__= __iter__= self._iterator",
         "torch.utils.data.dataloader:_DatasetKind": "create_fetcher=",
-        "torch.utils.data.dataloader:_BaseDataLoaderIter": "self._num_yielded",
+        "torch.utils.data.dataloader:_BaseDataLoaderIter": "self._num_yielded self._sampler_iter "
+        "self._index_sampler=",
+        "torch.utils.data._utils.fetch:_MapDatasetFetcher": "fetch=",
     },
 )
 TORCH_SHARDED = Dependency(
@@ -193,7 +195,8 @@ TRAINER = PRETRAINED._replace(
         "_run_epoch(train_dataloader) _finalize_training(trial) _load_rng_state(checkpoint) "
         "_save_checkpoint(trial) _get_output_dir(trial) _save(output_dir) _push_from_checkpoint "
         "_save_optimizer_and_scheduler(output_dir) get_batch_samples(epoch_iterator) "
-        "training_step prediction_step evaluation_loop floating_point_ops",
+        "training_step prediction_step evaluation_loop floating_point_ops "
+        "_get_num_items_in_batch(batch_samples) _track_num_input_tokens(inputs) self._tr_loss",
         "transformers.integrations.integration_utils:WandbCallback": "self._wandb",
         "transformers.integrations.integration_utils:MLflowCallback": "self._ml_flow",
     }

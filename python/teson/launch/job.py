@@ -106,7 +106,7 @@ class Job:
         Raises:
             ValueError: `size` is less than 1.
         """
-        return Batched(iterable, size)
+        return Batched(iterable, size, self._runner.dealer, location(caller()))
 
     def accumulate(
         self, function: Callable[[T], R], items: Iterable[T], *, overlap: bool = True
@@ -127,7 +127,7 @@ class Job:
                 changes a kept module, or a value is not data.
         """
         runner = self._runner
-        compute, items = by_index(function, items, is_training=True)
+        compute, items = by_index(function, items, items, is_training=True)
         if runner.is_local or not items:
             return list(map(compute, range(len(items))))
         position = runner.script.position
@@ -156,7 +156,11 @@ class Job:
         Raises:
             Refusal: An item changes a kept module, or a value is not data.
         """
-        return self._runner.run_round(RoundKind.map, *by_index(function, items, is_training=False))
+        batches = items
+        if isinstance(items, torch.utils.data.DataLoader):
+            batches = self._runner.dealer.read(items, location(caller()), step_size=None)
+        compute, batches = by_index(function, items, batches, is_training=False)
+        return self._runner.run_round(RoundKind.map, compute, batches)
 
     def once(self, function: Callable[[], R]) -> R:
         """Runs code on the leader: for files, trackers, clocks and all that differs by process.

@@ -86,6 +86,11 @@ class LoaderPass(TapedIterator):
     def __len__(self) -> int:
         return len(self.loader)
 
+    def __next__(self) -> object:
+        # A dealt pass yields hundreds of batches in a step, and loads none of them.
+        is_skimmed = getattr(self.source, "is_skimmed", False)
+        return self.tape.skim(self.fetch) if is_skimmed else self.tape.call(self.fetch)
+
     def fetch(self) -> object:
         """Returns the next batch. For a batch not yet recorded, also notes the preceding cursor."""
         if self.tape.calls <= self.tape.recorded_calls:
@@ -161,7 +166,7 @@ class LoaderJournal:
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
-        self._count = 0  # the number of passes that have begun
+        self._count = 0
         # A pass is open for as long as the script holds its iterator.
         self._passes = weakref.WeakValueDictionary[int, LoaderPass]()
         self._latest: _PassRecord | None = None
@@ -172,6 +177,11 @@ class LoaderJournal:
 
     def __reduce__(self) -> Any:
         return bool, ()  # A pickled loader has no journal.
+
+    @property
+    def count(self) -> int:
+        """The number of passes that have begun."""
+        return self._count
 
     def parts(self) -> NamedObjects:
         """Returns the objects in which the loader has state."""

@@ -29,6 +29,8 @@ class PassStarter:
         self.worker_states: list[bytes] | None = None
         # `first_random` is the random state from which the persistent workers got their seeds.
         self.first_random: randomness.State | None = None
+        # If it is set, `adopt` returns what takes the place of the loader's own iterator.
+        self.adopt: Callable[[Any], Any] | None = None
         self._probes = weakref.WeakKeyDictionary[object, WorkerProbe]()  # by the loader's iterator
 
     def stateful_source(self) -> Any:
@@ -61,7 +63,11 @@ class PassStarter:
             self.restart_workers(None)
 
     def start(self, states: list[bytes] | None = None) -> Any:
-        """Returns the loader's own iterator. New persistent workers get `states`."""
+        """Returns the iterator of a new pass. New persistent workers get `states`."""
+        iterator = self._start(states)
+        return self.adopt(iterator) if self.adopt else iterator
+
+    def _start(self, states: list[bytes] | None) -> Any:
         loader = self._loader()
         has_cursor = self._has_cursor
         self._has_cursor = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -74,6 +75,11 @@ class BufferedMixin(MixinBase):  # type: ignore[misc]
     Such trainers generate within a step's first microbatch, and index the buffer with a counter.
     Here a worker computes only some microbatches, so each microbatch needs its inputs and its
     counter value in advance."""
+
+    def _teson_obstacle(self, loops: Sequence[str], step: str) -> Any:
+        if step == "training_step":
+            return f"{type(self).__name__} makes its rollouts from all batches of a step"
+        return super()._teson_obstacle(loops, step)
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         name = "_buffer_step" if hasattr(self, "_buffer_step") else "_step"

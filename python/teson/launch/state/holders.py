@@ -583,6 +583,8 @@ def kind_of(value: Any) -> type[Holder]:
         return Attributes
     if issubclass(cls, dict):
         return Table
+    if issubclass(cls, list) and cls.__module__.startswith("teson."):  # Reading it loads batches.
+        return Holder
     if issubclass(cls, (list, tuple, set, collections.deque)):
         return Elements
     if cls in _TENSORS:

@@ -478,6 +478,8 @@ def _describe(found: list[torch.Tensor] | None, leaf: object) -> Any:
         return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
     if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
         return leaf.shape, _hash_function()(leaf.tobytes(), leaf.nbytes)
+    if hasattr(type(leaf), "_teson_identity"):  # a batch that has not been loaded
+        return map_leaves(functools.partial(_describe, found), leaf._teson_identity())  # type: ignore[attr-defined]
     if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):
         if isinstance(leaf, type):
             return type(leaf).__name__

@@ -228,6 +228,10 @@ class Quorum(Workers):
         self._barrier()
         return self._run(round_, [0])
 
+    def load(self, round_: Round) -> list[bytes]:
+        self._barrier()
+        return self._run(round_, [0] * len(round_.items))
+
     def of_shards(self, value: T) -> list[T]:
         return self.sharding.group.barrier(value) if self.sharding else [value]
 
@@ -358,7 +362,7 @@ class Quorum(Workers):
         gradient = self._memory.open if self._round.take_gradient else None
         if given.gradient:
             gradient = LaneBuffer(partial(self._flat, given.gradient))
-        item = Item(given.index, gradient, given.is_first, listener, given.ranks)
+        item = Item(given.index, gradient, given.is_first, listener, given.ranks, given.is_audit)
         if self._must_repeat and self._round.repeat:
             self._must_repeat = False
             with self._process.output.item(is_audit=True):

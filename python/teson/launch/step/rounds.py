@@ -17,12 +17,14 @@ from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 import torch
 
 from teson.launch.calls import Call
+from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.runtime.native import StepMetrics
 from teson.launch.state.census import listed
 from teson.launch.state.values import Digests, TensorNames, ValueReader, digest, on_host
 
 T = TypeVar("T")
 Claims = dict[str, Any]  # what the workers must agree on, by its name in messages (train::Claims)
+UNREPEATABLE = b"unrepeatable"  # train::unrepeatable_value
 LANES_DEFAULT = 1024  # batch.lanes of `teson launch`
 
 
@@ -39,6 +41,7 @@ class RoundKind(enum.IntEnum):
     accumulate = 2
     poll = 5  # A replicated actor waits for a call.
     empty_step = 6  # A replicated actor commits a step only to reach a boundary.
+    load = 7  # Each item goes to the worker that will compute it in the next step.
 
 
 class Version:
@@ -48,7 +51,8 @@ class Version:
     PLACED_SEEDS = 2  # A Trainer's batch is seeded by its loader pass and its index in the pass.
     SHORT_EVALUATION_ROUNDS = 3  # An evaluation's window of batches takes several rounds.
     LAYER_SEGMENTS = 4  # A compiled graph is cut at the same places in each layer.
-    LATEST = LAYER_SEGMENTS
+    DEALT_BATCHES = 5  # Only the worker that computes a batch loads it.
+    LATEST = DEALT_BATCHES
 
 
 class GradientListener(Protocol):
@@ -78,6 +82,7 @@ class Item(NamedTuple):
     is_first: bool = False
     listener: GradientListener | None = None
     ranks: int = 1
+    is_audit: bool = False
 
 
 @dataclasses.dataclass
@@ -98,7 +103,10 @@ class Round:
 
     def item_digests(self) -> list[int]:
         """Returns what the workers compare to know that they have the same items."""
-        return [digest(each) for each in on_host(list(self.items))]
+        items = list(self.items)
+        if all(type(each) is DeferredBatch and each.digest is not None for each in items):
+            return [each.digest for each in items]  # Their owners have sent the digests.
+        return [digest(each) for each in on_host(items)]
 
 
 class Script(Protocol):
@@ -160,6 +168,10 @@ class Workers:
     def broadcast(self, round_: Round) -> list[bytes]:
         """Runs a round of one item that is neither logged nor part of a witness."""
         return [round_.compute(Item(0))]
+
+    def load(self, round_: Round) -> list[bytes]:
+        """Runs a round of the kind `load`, which is neither logged nor part of a witness."""
+        return [round_.compute(Item(number)) for number in range(len(round_.items))]
 
     def of_shards(self, value: T) -> list[T]:
         """All-gathers a JSON `value` within this replica. Every shard must make the call."""

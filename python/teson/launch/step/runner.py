@@ -15,8 +15,10 @@ import torch
 
 from teson.common.dependency import losses, optional_groups
 from teson.launch import NamedObjects, Refusal, Unsupported, compat
+from teson.launch.data.dealing.batches import DeferredBatch
+from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
-from teson.launch.runtime import randomness, read_only
+from teson.launch.runtime import process, randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.isolation import ItemIsolation, no_changes
 from teson.launch.state.registry import StateRegistry, UncomparedState
@@ -24,9 +26,10 @@ from teson.launch.state.values import ValueWriter, all_from_bytes, digest, from_
 
 from .expert_routing import layers_for
 from .position import took_another_path
-from .rounds import Claims, Item, Round, RoundKind, Workers
+from .rounds import Claims, Item, Round, RoundKind, Version, Workers
 from .script_state import ScriptState
 from .sharding import ParameterSharding
+from .side_effects import SideEffects
 from .training_step import TrainingStep
 
 T = TypeVar("T")
@@ -51,7 +54,8 @@ class StepRunner:
         self.workers = workers
         self.sharding = sharding
         self.registry = StateRegistry(self._prepare)
-        self.script = ScriptState(workers, self.registry)
+        self.dealer = Dealer(self)
+        self.script = ScriptState(workers, self.registry, self.dealer)
         if sharding:
             sharding.group.name_of = self._name_of
         self._mode = Mode.SCRIPT
@@ -127,7 +131,11 @@ class StepRunner:
             with self.locally(index, step=number):
                 return function(index)
 
+        self.dealer.announce(items)
         claims = _claims(RoundKind.accumulate)
+        effects = self.script.surroundings.side_effects(
+            RoundKind.accumulate, claims["call"], items.copy()
+        )
         step = TrainingStep(
             call=self._describe(claims),
             function=run_item,
@@ -136,9 +144,8 @@ class StepRunner:
             registry=self.registry,
             workers=self.workers,
             sharding=self.sharding,
-            effects=self.script.surroundings.side_effects(
-                RoundKind.accumulate, claims["call"], items
-            ),
+            effects=effects,
+            load=partial(self._load_input, items, effects),
         )
         if not self._is_checked:
             self.registry.check()
@@ -162,6 +169,39 @@ class StepRunner:
             self._may_overlap = step.gradients.may_overlap
         return values
 
+    def may_deal(self) -> bool:
+        """Whether a loader that is read from here on may yield DeferredBatches."""
+        # In a call of a replicated actor, all workers must see a loader's exception.
+        if self.is_local or self.workers.call or not process.is_main_thread():
+            return False
+        self.script.join()
+        return self.script.version >= Version.DEALT_BATCHES
+
+    def load_round(
+        self, count: int, identity: int, load: Callable[[int], bytes]
+    ) -> list[bytes] | None:
+        """Calls `load` for each item of the coming step, on the worker that will compute the item.
+
+        Returns all results, or None on a worker that fast-forwards. `identity` is a digest of the
+        items' indices."""
+        if self.script.position.target:
+            return None
+        claims: Claims = {"call": "the loading of a step's batches", "their indices": identity}
+        items = [None] * count
+        return self.script.load(Round(RoundKind.load, claims, items, lambda x: load(x.number)))
+
+    def _load_input(self, items: list[Any], effects: SideEffects, item: Item) -> bool:
+        """Loads a deferred item. Returns whether its batch equals the one that its owner has."""
+        batch = items[item.number]
+        has_item = not self.sharding or self.sharding.group.rank < item.ranks
+        if type(batch) is not DeferredBatch or not has_item:
+            return True
+        if batch.is_fetched or batch.is_loaded:
+            effects.items[item.number] = batch.load()
+        else:
+            effects.take_input(item.number, batch.load())
+        return self.dealer.check(batch)
+
     def _describe(self, claims: Claims) -> str:
         """Names a round in messages. A script with a Trainer has no `job` call to name."""
         return "the Trainer" if self.registry.of_type(UncomparedState) else str(claims["call"])
@@ -178,7 +218,8 @@ class StepRunner:
         claims = _claims(kind)
         call = self._describe(claims)
         isolation = ItemIsolation(self.registry.index(), call, may_write=kind == RoundKind.once)
-        effects = self.script.surroundings.side_effects(kind, claims["call"], items, first > 0)
+        inputs = items.copy()
+        effects = self.script.surroundings.side_effects(kind, claims["call"], inputs, first > 0)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0) - (first > 0)
 
@@ -195,8 +236,24 @@ class StepRunner:
             found = digest(from_bytes(result, self.workers.device)[0])
             return self.workers.of_shards(found)
 
-        compute = partial(self.sharding.compute_wave, kind, run_item) if self.sharding else run_item
-        serialized = self.script.run(Round(kind, claims, items, compute, is_continued=first > 0))
+        def compute(item: Item) -> bytes:
+            batch = items[item.number]
+            if type(batch) is DeferredBatch:  # The workers take such items in turn.
+                batch.source.expect_every(self.workers.count, batch.position)
+            self._load_input(items, effects, item)
+            if self.sharding:
+                return self.sharding.compute_wave(kind, run_item, item)
+            return run_item(item)
+
+        def compute_and_free(item: Item) -> bytes:
+            result = compute(item)
+            if type(batch := items[item.number]) is DeferredBatch:
+                batch.release()
+                effects.drop_input(item.number)
+            return result
+
+        round_ = Round(kind, claims, items, compute_and_free, is_continued=first > 0)
+        serialized = self.script.run(round_)
         values, by_item = zip(*all_from_bytes(serialized, self.workers.device))
         effects.finish(list(by_item), None if self.script.position.target else observe)
         isolation.merge(list(by_item))

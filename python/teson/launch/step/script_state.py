@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from teson.launch.calls import Call
 from teson.launch.data import accelerators
+from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.runtime import private_copies, process, randomness
 from teson.launch.state.comparison import ComparedState
 from teson.launch.state.registry import StateRegistry
@@ -31,7 +32,8 @@ class ScriptState:
     workers wait for this worker. If the job is ahead, the script is fast-forwarded to the job's
     position."""
 
-    def __init__(self, workers: Workers, registry: StateRegistry) -> None:
+    def __init__(self, workers: Workers, registry: StateRegistry, dealer: Dealer) -> None:
+        self._dealer = dealer
         self._workers = workers
         self._registry = registry
         self.surroundings = Surroundings(
@@ -156,6 +158,11 @@ class ScriptState:
         self._broadcasts += 1
         return self._workers.broadcast(round_)
 
+    def load(self, round_: Round) -> list[bytes]:
+        """Runs a load round, which counts as a `broadcast`."""
+        self._broadcasts += 1
+        return self._workers.load(round_)
+
     def loop(
         self, iterable: Iterable[T], scope: LoopScope, only_encloses: bool = False
     ) -> Iterator[T]:
@@ -175,6 +182,7 @@ class ScriptState:
                 self.surroundings.watch()
                 self._value = value
                 self._workers.boundary(self._rounds + self._broadcasts)
+                self._dealer.at_boundary()
 
         if is_outermost:
             self._registry.note_originals()
@@ -205,6 +213,7 @@ class ScriptState:
             self._registry.load(state["kept"], state.get("structure", {}), self._saved)
             if found:
                 self.surroundings.load(found, failed)
+        self._dealer.load(self._saved.load(state.get("dealt_read_ahead")))
         accelerators.load(state.get("accelerators", {}))
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:] = self.position.target
@@ -217,6 +226,7 @@ class ScriptState:
 
     def save(self) -> Any:
         """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md)."""
+        dealt_read_ahead = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
         results = process.current and process.current.results
         state: dict[str, Any] = {
@@ -230,6 +240,7 @@ class ScriptState:
             "version": self.version,
             "accelerators": accelerators.save(),
             "value": digest(self._value),
+            "dealt_read_ahead": dealt_read_ahead,
             "random": randomness.get_state(),
             "files": results.checksums() if results else {},
             "kept": kept,

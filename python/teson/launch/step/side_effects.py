@@ -150,6 +150,17 @@ class SideEffects:
         if self._latest or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
 
+    def take_input(self, number: int, batch: object) -> None:
+        """Takes a batch that was loaded between items. Loading's changes are no item's effects."""
+        self.items[number] = batch
+        if self._is_thorough is not None:
+            self.census.update(self._is_thorough)
+
+    def drop_input(self, number: int) -> None:
+        """Frees an item's batch, which will be loaded again if the item is repeated."""
+        self.items[number] = None
+        self._inputs.pop(number, None)
+
     @contextlib.contextmanager
     def _with_original_input(self, number: int) -> Iterator[None]:
         """An item that changes its input in place gets the original when it runs again."""

@@ -10,7 +10,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from itertools import count
 from typing import Any, Callable
 
@@ -18,6 +17,7 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.data import accelerators
+from teson.launch.data.dealing.batches import tokens_in
 from teson.launch.runtime.native import StepMetrics
 from teson.launch.runtime.process import CHECKED_EPOCH_STEPS
 from teson.launch.state.isolation import Changes, ItemIsolation
@@ -37,7 +37,7 @@ from . import findings, gpu_memory
 from .earlier_gradients import EarlierGradients
 from .expert_routing import ExpertRouting
 from .gradients import FlatGradients
-from .rounds import Item, LaneBuffer, RoundKind, Workers, is_power_of_two
+from .rounds import UNREPEATABLE, Item, LaneBuffer, RoundKind, Workers, is_power_of_two
 from .sharded_gradients import ShardedGradients
 from .sharding import ParameterSharding
 from .side_effects import SideEffects
@@ -57,8 +57,12 @@ class TrainingStep:
         workers: Workers,
         sharding: ParameterSharding | None,
         effects: SideEffects,
+        load: Callable[[Item], bool],
     ) -> None:
-        """`call` names the step in messages. `function` takes the index of one of the `items`."""
+        """`call` names the step in messages. `function` takes the index of one of the `items`.
+
+        `load` loads an item's input, and returns whether that equals its owner's."""
+        self._load = load
         self._call = call
         self._function = function
         self._items = items
@@ -108,13 +112,18 @@ class TrainingStep:
 
     def compute(self, item: Item) -> bytes:
         """Leaves the item's gradient in `item.gradient`, and returns its serialized result."""
+        is_repeatable = self._load(item)
+        result = self._compute(item)
+        return UNREPEATABLE if item.is_audit and not is_repeatable else result
+
+    def _compute(self, item: Item) -> bytes:
         # A GPU has no room for another gradient, so the step's sum waits in host memory.
         if self._take_later and self._total.is_cuda:
             self._total = gpu_memory.to_host(self._total)
         if self._sharding is None:
             return self._run(item)
         assert isinstance(self.gradients, ShardedGradients)
-        is_unchanged = _watch(self._items[item.number])
+        is_unchanged = _watch(self._effects.items[item.number])
         passes = count()
 
         def run(item: Item) -> bytes:
@@ -192,7 +201,7 @@ class TrainingStep:
             _loss(self._values),
             math.nan if rate is None else float(rate),
             math.sqrt(math.fsum(squares)),
-            _tokens(self._items),
+            sum(map(tokens_in, self._items)),
             digest(repr(squares)),
             *self._experts.take(routed),
         )
@@ -230,9 +239,3 @@ def _loss(values: list[Any]) -> float:
         return sum(float(each) for each in on_host(losses))
     except (TypeError, ValueError, RuntimeError):
         return math.nan
-
-
-def _tokens(items: list[Any]) -> int:
-    batches = (item for item in items if isinstance(item, Mapping))
-    ids = (batch.get(key) for batch in batches for key in ("input_ids", "completion_ids"))
-    return sum(each.numel() for each in ids if isinstance(each, torch.Tensor))

@@ -12,6 +12,7 @@ import torch
 
 from teson.common.replacing import write_json
 from teson.launch import Refusal
+from teson.launch.data.dealing.dealer import has_unrepeatable_data
 from teson.launch.runtime.process import Process, is_deterministic
 from teson.launch.state.values import Digests, digest, from_bytes
 
@@ -96,6 +97,8 @@ class Witness:
         self._expected = expected
         if arithmetic != self._arithmetic:
             self.doubt = f"that ran on {arithmetic}"
+        elif has_unrepeatable_data():
+            self.doubt = "the same samples have given different batches before"
         elif not self._process.settings["cluster.audit_cost"]:
             self.doubt = "cluster.audit_cost is 0"
 

@@ -247,6 +247,10 @@ class JobCallbackHandler(CallbackHandler):
             restore(value, result["details"][name])
         self.load_own_state(result["callbacks"])
 
+    def handles(self, event: str) -> bool:
+        """Whether any callback does something at this event."""
+        return any(_handles(each, event) for each in self.callbacks)
+
     def own_callbacks(self) -> list[TrainerCallback]:
         return [each for each in self.callbacks if not is_tracker(each)]
 

@@ -129,8 +129,21 @@ class RereadLoader(_Wrapper):
                 yield batch
 
 
+class DealtLoader(_Wrapper):
+    """A loader that `read` iterates over, which deals the loader's batches if it can."""
+
+    def __init__(self, loader: Any, read: Callable[[Any], Iterator[Any]]) -> None:
+        super().__init__(loader)
+        self._read = read
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._read(self._wrapped)
+
+
 def skip_batches(skip: Callable[[Any, int], Any], dataloader: Any, num_batches: int = 0) -> Any:
     """Wraps a function that returns a loader without its first batches."""
+    if isinstance(dataloader, DealtLoader):
+        return DealtLoader(skip_batches(skip, dataloader._wrapped, num_batches), dataloader._read)
     if not isinstance(dataloader, RereadLoader):
         return skip(dataloader, num_batches)
     dataloader.skipped = num_batches
@@ -194,7 +207,7 @@ def seed_batches(
         if has_places:
             vars(base)["batch_sampler"] = _PlacingSampler(base.batch_sampler, skipped)
     if base is not loader and str(getattr(loader, "device", "")).startswith("cuda"):
-        # Each worker loads the microbatches of all workers, and would wait for each tensor's copy.
+        # A worker would wait for the copy of each tensor of each batch that it loads.
         loader._non_blocking = True
     base.dataset.shared_epoch.fill_(seed)
     # A sampler's generator may carry over between epochs, so a restart replays the earlier epochs.
@@ -212,8 +225,10 @@ class EvaluationWindows(_Wrapper):
     _SPAN = 128  # A batch's seed follows from its span of so many batches, and its index there.
     _BATCHES_PER_WORKER = 4
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, read: Callable[[Any], Iterator[Any]]) -> None:
+        """`read` iterates over the loader."""
         super().__init__(loader)
+        self._read = read
         runner = current.runner()
         # A restart replays the rounds, so their size must not follow the present workers.
         self._size = self._BATCHES_PER_WORKER * max(
@@ -232,7 +247,7 @@ class EvaluationWindows(_Wrapper):
 
     def __iter__(self) -> Iterator[Any]:
         self.first = 0
-        for batch in self._wrapped:
+        for batch in self._read(self._wrapped):
             is_last = getattr(self._wrapped, "end_of_dataloader", False)
             self.window.append((batch, is_last))
             if is_last or len(self.window) == min(self._size, self._SPAN - self.first):

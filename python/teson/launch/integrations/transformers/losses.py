@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -39,3 +40,32 @@ def mirrored(losses: list[Any]) -> list[Any]:
         each.original = original
         each.mirror = mirror
     return wrapped
+
+
+class Losses:
+    """The losses of a step's microbatches that the Trainer's loop has yet to ask for."""
+
+    def __init__(self, losses: Sequence[Any] = (), may_skip: bool = False) -> None:
+        """If the loop `may_skip` most losses, they are mirrored only once it asks for a second."""
+        self._losses = list(losses)
+        self._next = 0
+        self._mirrored = 0  # the number of first losses that are mirrored or skipped
+        self._may_skip = may_skip
+
+    def __len__(self) -> int:
+        return len(self._losses) - self._next
+
+    def peek(self, count: int) -> list[Any]:
+        return self._losses[self._next : self._next + count]
+
+    def skip(self, count: int) -> None:
+        self._next += count
+
+    def pop(self) -> Any:
+        """Returns the next loss."""
+        index = self._next
+        if index >= self._mirrored:
+            self._mirrored = 1 if self._may_skip and not index else len(self._losses)
+            self._losses[index : self._mirrored] = mirrored(self._losses[index : self._mirrored])
+        self._next += 1
+        return self._losses[index]

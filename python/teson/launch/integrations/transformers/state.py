@@ -5,7 +5,6 @@ The model, optimizer and scheduler are registered with the job as separate kept 
 
 from __future__ import annotations
 
-import collections
 import itertools
 from collections.abc import Iterator, MutableMapping
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ import torch
 from teson.actor.names import stored_as
 from teson.launch import NamedObjects, StateDict, current
 from teson.launch.compat import FREE_SETTINGS
+from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
@@ -33,6 +33,7 @@ from .data import (
     seed_batches,
     seeded_dataset,
 )
+from .losses import Losses
 from .output_dir import follow_output_dir
 
 _NAME = "trainer"
@@ -71,7 +72,7 @@ class TrainerRun(UncomparedState):
         self.counters: list[dict[str, int]] = []  # the values of TRL's counters for each microbatch
         self.flops_per_token: int | None = None
         self._sizes: list[int] = []  # the kept tensors' sizes, for which `flops_per_token` holds
-        self.losses = collections.deque[torch.Tensor]()
+        self.losses = Losses()
         # The following fields are used only during an item (`calls`, `logs`), an evaluation
         # (`windows`, `preprocess`) or a save (`staging`).
         self.calls: list[DeferredCall] | None = None
@@ -178,7 +179,7 @@ class TrainerRun(UncomparedState):
         """Enters the next iteration of the job's loop, where state may be saved or loaded."""
         script = current.runner().script
         self.microbatches = microbatches
-        self.losses.clear()
+        self.losses = Losses()
         self._steps_in_epoch += 1
         if self._steps_in_epoch == 2:
             self._epoch_settled_at = script.surroundings.census.time
@@ -246,6 +247,11 @@ class TrainerRun(UncomparedState):
                     "resume. Set dataloader_num_workers=0, or make the change between epochs",
                 )
 
+    def _has_stateful_data(self) -> bool:
+        """Whether a restart must reread the epoch. No worker has read all of a dealt epoch."""
+        is_dealt = any(type(each) is DeferredBatch for each in self.microbatches[:1])
+        return self._dataset is not None and bool(self._dataset.has_state) and not is_dealt
+
     def state_dict(self) -> StateDict:
         handler = self._trainer.callback_handler
         return {
@@ -254,7 +260,7 @@ class TrainerRun(UncomparedState):
             "batches": self.batches,
             "epoch_random": self.epoch_random,
             "sources": self._epoch_sources,
-            "data_has_state": self._dataset is not None and bool(self._dataset.has_state),
+            "data_has_state": self._has_stateful_data(),
             "attributes": attributes_of(self._trainer, handler.unchanged_data.has),
             "unchanged_data": self._unchanged_data(),
             "epoch_start": handler.epoch_start,

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-import collections
 import functools
-from collections.abc import Iterator, Mapping
+import itertools
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any, Callable
 
 import torch
 
 from teson.launch import Refusal, Unsupported, current
+from teson.launch.data.dealing.batches import DeferredBatch, loaded
 from teson.launch.integrations import MixinBase, files
 from teson.launch.main_process.turns import key_of
 from teson.launch.state.values import as_data
 from teson.launch.step.rounds import RoundKind
 
-from .data import EvaluationWindows, Lookahead, seed_batches, seeded_dataset, skip_batches
-from .losses import mirrored
+from . import dealt
+from .data import (
+    DealtLoader,
+    EvaluationWindows,
+    Lookahead,
+    seed_batches,
+    seeded_dataset,
+    skip_batches,
+)
+from .losses import Losses
 from .mixed_precision import bf16_activations
 from .state import DeferredCall, TrainerRun
 
@@ -87,7 +96,31 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             self.args.ignore_data_skip = False
         is_first = epoch == arguments["epochs_trained"]
         run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
+        dealer = current.runner().dealer
+        if obstacle := self._teson_obstacle(dealt.TRAINING_METHODS, "training_step"):
+            dealer.explain(obstacle)
+        else:
+            read = functools.partial(
+                dealer.read,
+                site=("training", run.place),
+                step_size=self.args.gradient_accumulation_steps,
+                is_seeded=True,
+                others={"state": self.state},
+            )
+            loader = DealtLoader(loader, read)
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
+
+    def _teson_obstacle(self, loops: Sequence[str], step: str) -> str:
+        """Returns why every worker needs every batch, or "".
+
+        The methods of `loops` see all batches, and so does code that wraps the method `step`."""
+        inherited = super()
+        overridden = [name for name in loops if not dealt.is_trainers_own(getattr(inherited, name))]
+        for name in (*loops, step):
+            own = vars(DistributedStepMixin).get(name)
+            if name in vars(self) or (own and getattr(type(self), name) is not own):
+                overridden.append(name)
+        return f"{type(self).__name__} overrides {overridden[0]}()" if overridden else ""
 
     def get_train_dataloader(self, *arguments: object, **keywords: object) -> Any:
         """Also seeds a loader that a subclass makes in mid-epoch to skip batches on a resume."""
@@ -119,6 +152,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         is_format_1 = run.saved and "sources" not in run.saved
         raw = [] if is_format_1 else run.lookahead.peek(num_batches)
         taken = run.lookahead.taken
+        if raw and type(raw[0]) is DeferredBatch:
+            return self._teson_deal(raw)
         if raw:
             run.begin_step(raw)
         batches, count = super().get_batch_samples(run.lookahead, num_batches, *others, **keywords)
@@ -126,6 +161,19 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             run.begin_step(batches)
         run.microbatches = batches
         run.batches += run.lookahead.taken - taken
+        return batches, count
+
+    def _teson_deal(self, batches: list[DeferredBatch]) -> Any:
+        """Takes the place of the Trainer's `get_batch_samples`, and has the owners load."""
+        run = self._teson
+        is_linear = dealt.is_trainers_own(super().floating_point_ops)
+        measure = functools.partial(dealt.measure, self, is_linear)
+        current.runner().dealer.begin_step(batches, measure)
+        run.begin_step(batches)
+        run.batches += len(list(itertools.islice(run.lookahead, len(batches))))
+        count = dealt.count_items(batches, self.args.device)
+        if len(batches) > 2 and not self.callback_handler.handles("on_substep_end"):
+            return dealt.Microbatches(batches, self), count
         return batches, count
 
     def training_step(
@@ -153,14 +201,14 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
 
             def compute(number: int) -> Any:
                 gradient_state._set_sync_gradients(number + 1 == len(batches))
-                return step(model, batches[number], *others, **keywords)
+                return step(model, loaded(batches[number]), *others, **keywords)
 
             losses = self._teson_divide(RoundKind.accumulate, compute, batches)
-            run.losses = collections.deque(mirrored(losses))
+            run.losses = Losses(losses, may_skip=type(inputs) is DeferredBatch)
             run.note_model_size()
             gradient_state._set_sync_gradients(syncs)
         self._teson_check_accumulation()
-        return run.losses.popleft()
+        return run.losses.pop()
 
     def _teson_check_accumulation(self) -> None:
         """Refuses or warns if `gradient_accumulation_steps` has changed during training.
@@ -187,17 +235,30 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         """Caches the FLOPs per token, since Trainer walks the model for each microbatch.
 
         Each worker makes this call for the microbatches of all workers."""
+        if type(inputs) is DeferredBatch:
+            return self._teson_flops_per_work() * inputs.measures[dealt.WORK]
         count = super().floating_point_ops
-        run = self._teson
-        name = getattr(self.model, "main_input_name", "input_ids")
-        is_linear = count.__module__ == "transformers.trainer" and isinstance(inputs, Mapping)
-        ids = inputs.get(name) if is_linear else None
-        tokens = ids.numel() if isinstance(ids, torch.Tensor) else 0
+        tokens = dealt.main_input_size(self, inputs) if dealt.is_trainers_own(count) else 0
         if not tokens or not self.is_in_train:
             return count(inputs)
+        return self._teson_flops_per_work() * tokens
+
+    def _teson_flops_per_work(self) -> int:
+        """Returns the FLOPs per token, or 1 if a subclass counts the FLOPs of each batch."""
+        count = super().floating_point_ops
+        run = self._teson
+        if not dealt.is_trainers_own(count):
+            return 1
         if run.flops_per_token is None:
-            run.flops_per_token = count(inputs) // tokens
-        return run.flops_per_token * tokens
+            name = getattr(self.model, "main_input_name", "input_ids")
+            run.flops_per_token = count({name: torch.empty(1, device="cpu")})
+        return run.flops_per_token
+
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        if type(inputs) is DeferredBatch:
+            self.state.num_input_tokens_seen += int(inputs.measures[dealt.TOKENS_SEEN])
+        else:
+            super()._track_num_input_tokens(inputs)
 
     def _teson_prepare_step(self, batches: list[Any]) -> list[Any]:
         """Runs on all workers before a step, and returns the microbatches to train on."""
@@ -254,7 +315,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         if self.args.batch_eval_metrics:  # With this option, the logits are too large to collect.
             return super().evaluation_loop(dataloader, *others, **keywords)
         outer = run.windows, run.preprocess
-        run.windows = EvaluationWindows(dataloader)
+        run.windows = EvaluationWindows(dataloader, self._teson_read_evaluation)
         run.preprocess = self.preprocess_logits_for_metrics
         # `predict` calls the function instead, to shrink the logits before they are sent.
         self.preprocess_logits_for_metrics = None
@@ -264,6 +325,18 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         finally:
             self.preprocess_logits_for_metrics = run.preprocess
             run.windows, run.preprocess = outer
+
+    def _teson_read_evaluation(self, loader: Any) -> Iterator[Any]:
+        """Iterates over an evaluation's batches, which are dealt unless its loop reads them."""
+        runner = current.runner()
+        obstacle = self._teson_obstacle(["evaluation_loop"], "prediction_step")
+        if "inputs" in self.args.include_for_metrics:
+            obstacle = "include_for_metrics has the inputs"
+        if not obstacle:
+            site = "evaluation", self._teson.place
+            return runner.dealer.read(loader, site, step_size=None, is_seeded=True)
+        runner.dealer.explain(obstacle, of_evaluation=True)
+        return iter(loader)
 
     def prediction_step(
         self, model: torch.nn.Module, inputs: object, *others: object, **keywords: object
@@ -277,7 +350,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         def predict(number: int) -> Any:
             batch, is_last = windows.window[number]
             windows.set_last(is_last)
-            loss, logits, labels = step(model, batch, *others, **keywords)
+            loss, logits, labels = step(model, loaded(batch), *others, **keywords)
             if logits is not None and run.preprocess:
                 logits = run.preprocess(logits, labels)
             return loss, logits, labels

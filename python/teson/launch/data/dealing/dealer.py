@@ -1,0 +1,247 @@
+"""Decides which loaders are dealt, and holds the load rounds."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import struct
+import sys
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+
+from teson.launch import NamedObjects
+from teson.launch.runtime import notes, process
+from teson.launch.state.values import as_data, digest, is_data
+from teson.launch.state.variables import module_variable
+
+from .batches import DeferredBatch, tokens_in
+from .passes import Plan, dealing
+from .probe import Verdict
+
+# Returns the numbers that all workers need of a batch. They must be as many for each batch.
+Measure = Callable[[Any], Sequence[float]]
+_UNREPEATABLE = "unrepeatable data"
+_GUIDE = "docs/guides/launch_contract.md#data-loading"
+
+
+class Runner(Protocol):
+    """What a Dealer needs of the StepRunner."""
+
+    workers: Any
+
+    def may_deal(self) -> bool: ...
+    def locally(self, *key: object) -> AbstractContextManager[None]: ...
+    def load_round(self, count: int, identity: int, load: Callable[[int], bytes]) -> Any: ...
+
+
+class Dealer:
+    """Reads loaders so that each batch is loaded only by the worker that computes it."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
+        self._decisions: dict[object, str] = {}  # why a loader is not dealt, or ""
+        self._said: set[object] = set()
+        # This worker's indices in the latest step of each length, from which prefetching guesses.
+        self._owned: dict[int, list[int]] = {}
+        self._coming: list[DeferredBatch] = []  # a step's batches, until their load round
+        self._measure: Measure | None = None
+
+    def read(
+        self,
+        loader: Any,
+        site: object,
+        step_size: int | None,
+        is_seeded: bool = False,
+        others: NamedObjects | None = None,
+    ) -> Iterator[Any]:
+        """Iterates over `loader`, and yields DeferredBatches unless the loader cannot be dealt.
+
+        `site` names the loader's use in the script. An evaluation has no `step_size`. A loader that
+        `is_seeded` seeds its batches itself. The collator may read the `others`."""
+        if not self._runner.may_deal():
+            yield from loader
+            return
+        if obstacle := _obstacle(loader):
+            self.explain(obstacle, of_evaluation=not step_size)
+            yield from loader
+            return
+        base = getattr(loader, "base_dataloader", loader)
+        size = len(base.dataset) if hasattr(type(base.dataset), "__len__") else 0
+        plan = Plan(
+            group=step_size or self._runner.workers.count,
+            decide=partial(self._decide, (site, size), not step_size),
+            alone=partial(self._runner.locally, "load"),
+            owned=self._owned if step_size else {},
+            seeds=not is_seeded,
+            others=others or {},
+        )
+        with dealing(base, plan) as held:
+            batches = iter(loader)
+            first = list(itertools.islice(batches, 1))
+        if first:
+            yield first.pop()
+            yield from batches
+        del held
+
+    def _decide(
+        self, site: object, is_evaluation: bool, name: str, probe: Callable[[], Verdict]
+    ) -> bool:
+        """Whether to deal a loader. The first worker to arrive decides for the whole run."""
+
+        def find_obstacle() -> str:
+            if os.environ.get("TESON_LOAD_ALL"):
+                return "TESON_LOAD_ALL is set"
+            with self._runner.locally("load"):
+                verdict = probe()
+            if verdict.unrepeatable:
+                self._warn_of_difference(name, f", which differ in {verdict.unrepeatable}")
+            return verdict.state
+
+        if not self._runner.workers.may_restart:
+            return False
+        key = "dealing", site, name
+        if key not in self._decisions:
+            self._decisions[key] = notes.agree(key, find_obstacle)
+        if obstacle := self._decisions[key]:
+            self.explain(obstacle, is_evaluation)
+        return not obstacle
+
+    def explain(self, obstacle: str, of_evaluation: bool = False) -> None:
+        """Says once why every worker loads every batch, and what that costs."""
+        workers = self._runner.workers.count
+        if workers > 1 and self._runner.may_deal():
+            batches = "every batch of an evaluation" if of_evaluation else "every batch"
+            text = (
+                f"every worker loads {batches}, since {obstacle}. That is {workers} times the "
+                f"loading of a rank under torchrun ({_GUIDE})"
+            )
+            self._say(("loads all", obstacle), text, per_session=True)
+
+    def _warn_of_difference(self, name: str, detail: str = "") -> None:
+        text = (
+            f"warning: the same samples of {name} gave two different batches{detail}. Training "
+            "goes on, but a failure may change bits, and audits skip such batches. If the data set "
+            f"or the collator has state, start a new run with TESON_LOAD_ALL=1 ({_GUIDE})"
+        )
+        self._say(_UNREPEATABLE, text, per_session=False)
+
+    def _say(self, key: object, text: str, per_session: bool) -> None:
+        def say() -> None:
+            with process.worker().output.aside():  # Perhaps no other worker knows.
+                print(f"teson: {text}", file=sys.stderr)
+
+        if key not in self._said:
+            self._said.add(key)
+            notes.agree(key, say, per_session)
+
+    def begin_step(self, batches: list[DeferredBatch], measure: Measure | None = None) -> None:
+        """Takes the batches that a loader has just yielded for the coming step."""
+        self._coming = batches
+        self._measure = measure
+        self._note_settings()
+
+    def _note_settings(self) -> None:
+        source = self._coming[0].source
+        settings = source.snapshot()
+        for batch in self._coming:
+            if not batch.is_read_ahead:
+                batch.settings = settings
+        if ahead := _read_ahead(self._coming):
+            ahead.settings = settings
+            ahead.is_read_ahead = True
+
+    def at_boundary(self) -> None:
+        """Loads the coming step's batches before the script can change their data set."""
+        coming = self._coming
+        self._coming = []
+        self.announce(coming, self._measure)
+
+    def announce(self, items: Sequence[Any], measure: Measure | None = None) -> None:
+        """Holds a load round for a step's items, if some are DeferredBatches that need one."""
+        batches = [each for each in items if type(each) is DeferredBatch]
+        if all(each.digest is not None for each in batches):
+            return
+        owned = []
+
+        def load(index: int) -> bytes:
+            owned.append(index)
+            batch = items[index]
+            if type(batch) is not DeferredBatch:
+                return b""
+            measures = measure(batch.fetch()) if measure else ()
+            summary = batch.own_digest(), tokens_in(batch.fetch()), *measures
+            # Plain Python would load the next step's first batch now, in this process.
+            if index == 0 and (ahead := _read_ahead(batches)) and ahead.settings:
+                ahead.fetch()
+            return struct.pack(f"<Qq{len(measures)}d", *summary)
+
+        summaries = self._runner.load_round(len(items), digest(batches), load)
+        if summaries is None:
+            return
+        layout = struct.Struct(f"<Qq{max(map(len, summaries)) // 8 - 2}d")
+        for batch, summary in zip(batches, layout.iter_unpack(b"".join(summaries))):
+            batch.digest, batch.tokens, *batch.measures = summary
+        self._owned[len(items)] = sorted(set(owned))
+        batches[-1].source.expect(self._owned, batches[-1].position + 1)
+        step = self._runner.workers.step
+        if len(items) - 1 in owned and step & (step - 1) == 0:
+            self.check(batches[0])  # Another worker loads it, even where there are no audits.
+
+    def check(self, batch: DeferredBatch) -> bool:
+        """Loads a batch, and returns whether it equals its owner's. Warns once if it does not."""
+        if batch.digest is None or batch.own_digest() == batch.digest:
+            return True
+        self._warn_of_difference(batch.source.name)
+        return False
+
+    def save(self) -> object:
+        """Returns the batch that was read ahead with settings that a restart will not have."""
+        first = self._coming[0] if self._coming else None
+        if first is None or not first.is_read_ahead or not first.settings:
+            return None
+        if all(old is new for old, new in zip(first.settings, first.source.snapshot())):
+            return None
+        return as_data(first.fetch()) if is_data(first.fetch()) else None
+
+    def load(self, saved: Any) -> None:
+        """Takes a result of `save`, once the script's objects have their saved state."""
+        if not self._coming:
+            return
+        first = self._coming[0]
+        first.is_read_ahead = False
+        self._note_settings()
+        if saved is None or digest(own := first.fetch()) == digest(saved):
+            return
+        if isinstance(own, MutableMapping):  # Its class may matter.
+            own.clear()
+            own.update(saved)
+        else:
+            first.fetched = saved
+
+
+def has_unrepeatable_data() -> bool:
+    """Whether a worker of this run has found that the same samples give different batches."""
+    return notes.path_of(_UNREPEATABLE, per_session=False).exists()
+
+
+def _read_ahead(batches: list[DeferredBatch]) -> DeferredBatch | None:
+    """Returns the next step's first batch, if the loader has yielded that already."""
+    latest = batches[-1].source.latest()
+    return latest if latest and latest.position == batches[-1].position + 1 else None
+
+
+def _obstacle(loader: Any) -> str:
+    """Returns why a loader cannot be dealt, whatever its data, or ""."""
+    is_prepared = type(loader) is module_variable("accelerate.data_loader", "DataLoaderShard")
+    base = loader.base_dataloader if is_prepared else loader
+    if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
+        return "its data set is a stream"
+    if type(base) is not torch.utils.data.DataLoader:
+        return f"the batches come from a {type(base).__name__}, and not from a plain DataLoader"
+    if base.batch_sampler is None:
+        return "the loader has batch_size=None"
+    return "" if getattr(base, "in_order", True) else "the loader has in_order=False"

@@ -1,0 +1,85 @@
+"""The variables of a data set and a collator, which together are a loader's *batch makers*."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from teson.launch import NamedObjects
+from teson.launch.state.holders import is_unwatched
+from teson.launch.state.variables import Variable, is_user_object, walk
+
+_VARIABLES_MAX = 400
+Snapshot = list[Any]  # the value of each variable at some time
+
+
+def makers_of(dataset: Any, collator: Any) -> NamedObjects:
+    """Returns the script's data set and collator, under the names that messages use."""
+    if hasattr(type(dataset), "_teson_parts"):  # a Trainer's SeededDataset
+        dataset, collator = dataset._teson_parts()
+        collator = getattr(collator, "data_collator", collator)
+    name = getattr(collator, "__name__", type(collator).__name__)
+    return {type(dataset).__name__: dataset, name: collator}
+
+
+def _variables_of(makers: NamedObjects) -> list[Variable]:
+    """Returns the makers' attributes, and the global variables that their code reads."""
+
+    def opens(value: object) -> bool:
+        is_trainer = "callback_handler" in vars(value)
+        is_wrapper = not vars(value).keys().isdisjoint(("dataset", "datasets"))
+        is_maker = any(value is each for each in makers.values())
+        return not is_trainer and (is_maker or is_wrapper or is_user_object(value))
+
+    roots = [Variable(name, each) for name, each in makers.items()]
+    for found in list(walk(roots, _VARIABLES_MAX, opens)):
+        if is_user_object(found.value):
+            for name in ("__getitem__", "__getitems__", "__call__"):
+                roots.append(Variable(found.path, getattr(type(found.value), name, None)))
+    return list(walk(roots, _VARIABLES_MAX, opens))
+
+
+def iterators_in(makers: NamedObjects) -> list[str]:
+    """Returns the names of the makers' iterators, whose progress can be neither seen nor undone."""
+    return [
+        each.path
+        for each in _variables_of(makers)
+        if hasattr(type(each.value), "__next__")
+        and not issubclass(type(each.value), io.IOBase)
+        and not is_unwatched(each.value)
+    ]
+
+
+class MakerSettings:
+    """Lets a batch be loaded late, with the settings that it had when plain Python would load it.
+
+    A script may change its collator after each step, as a curriculum does. The batch that
+    Accelerate has read ahead must not see that change, on whichever worker it is loaded."""
+
+    def __init__(self, makers: NamedObjects) -> None:
+        self._variables = [each for each in _variables_of(makers) if each.owner is not None]
+        self._caches: set[int] = set()  # the variables that loading changes, by index
+
+    def snapshot(self) -> Snapshot:
+        return [each.read() for each in self._variables]
+
+    @contextmanager
+    def as_of(self, snapshot: Snapshot | None) -> Iterator[None]:
+        """Surrounds a load, and undoes the script's changes since `snapshot` for its length."""
+        present = self.snapshot()
+        before = present.copy()
+        rewound = []
+        for index, value in enumerate(snapshot or ()):
+            if value is not present[index] and index not in self._caches:
+                self._variables[index].assign(value)
+                before[index] = value
+                rewound.append(index)
+        try:
+            yield
+        finally:
+            after = enumerate(self.snapshot())
+            self._caches.update(index for index, value in after if value is not before[index])
+            for index in rewound:
+                self._variables[index].assign(present[index])

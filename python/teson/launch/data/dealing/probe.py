@@ -1,0 +1,189 @@
+"""Tests whether a batch depends on the batches before it, in which case it cannot be dealt.
+
+The probe loads a loader's second batch alone, as an owner would, and then after the first batch, as
+plain Python would. It undoes all changes that this makes to the script's objects.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from teson.launch import NamedObjects
+from teson.launch.data.pipeline import Pipeline, are_equal
+from teson.launch.state.census import (
+    Census,
+    Values,
+    assign_all,
+    differences_in,
+    listed,
+    recorded_at,
+    runs_in_threads,
+)
+from teson.launch.state.holders import WHOLE, Elements, Holder, RandomGenerator
+from teson.launch.state.values import digest
+
+from .makers import iterators_in, makers_of
+from .requests import Request, answer
+
+_FAR_AHEAD = 1_000_003  # The probe adds this to a counter, to pass thresholds such as a warm-up.
+_Digests = dict[str, int]  # of a batch, by the name of each part
+
+
+class Verdict(NamedTuple):
+    """What a probe has found. Both texts are empty if a batch follows from its indices."""
+
+    state: str = ""  # why every worker must load every batch
+    unrepeatable: str = ""  # the parts in which two loads of one batch have differed
+
+
+class _HostCensus(Census):
+    """A census that never reads a GPU's memory, which a forked loader worker cannot do."""
+
+    def _make(self, value: object, parent: Holder) -> Holder:
+        if issubclass(type(value), torch.optim.Optimizer):
+            return Holder(value)
+        if issubclass(type(value), torch.Tensor) and not _is_host_data(value):
+            return Holder(value)
+        return super()._make(value, parent)
+
+
+def _is_host_data(tensor: Any) -> bool:
+    return type(tensor) is torch.Tensor and tensor.is_cpu
+
+
+class _Trial:
+    """Loads batches, and notes and undoes the changes that loading makes."""
+
+    def __init__(self, load: Callable[[Any], Any], makers: NamedObjects) -> None:
+        self._load = load
+        self._makers = makers
+        self.census = _HostCensus(lambda: makers)
+        self.census.update(is_thorough=False)
+        self._undo: list[Values] = []
+
+    def load(self, request: object) -> tuple[_Digests, Values]:
+        """Returns the digests of a batch, and the changes that loading it has made."""
+        return _digests(self._load(request)), self._take_changes()
+
+    def _take_changes(self) -> Values:
+        changed = self.census.changed(is_thorough=False)
+        if runs_in_threads():  # Another thread's changes must stay.
+            own = set().union(*map(self.census.inside, self._makers.values()))
+            changed = [each for each in changed if each in own]
+        changes = differences_in(changed)
+        self._undo.append(recorded_at(changes))
+        self.census.accept(changed)
+        return changes
+
+    def undo(self) -> None:
+        self._take_changes()
+        while self._undo:
+            for (holder, key), value in self._undo.pop().items():
+                if type(holder).assign is not Holder.assign:
+                    holder.assign(key, value)
+        self.census.update(is_thorough=False)
+
+
+def _digests(batch: object) -> _Digests:
+    if isinstance(batch, Mapping):
+        return {str(name): digest(part) for name, part in batch.items()}
+    if isinstance(batch, (list, tuple)):
+        return {f"batch[{index}]": digest(part) for index, part in enumerate(batch)}
+    return {"batch": digest(batch)}
+
+
+def _depends_on(names: list[str]) -> Verdict:
+    if not names:
+        return Verdict(state="a batch depends on the batches before it")
+    return Verdict(state=f"loading a batch changes {listed(names)}")
+
+
+def probe(
+    load: Callable[[Any], Any], dataset: object, collator: object, first: object, second: object
+) -> tuple[Verdict, _Digests]:
+    """Returns the verdict, and the digests of the `second` batch."""
+    makers = makers_of(dataset, collator)
+    if iterators := iterators_in(makers):
+        return Verdict(state=f"loading a batch may advance {listed(iterators)}"), {}
+    pipeline = Pipeline()
+    pipeline.search(dataset, collate_fn=collator)
+    before = pipeline.state()
+    trial = _Trial(load, makers)
+    try:
+        alone, _ = trial.load(second)
+        has_state = not are_equal(before, pipeline.state())
+        trial.undo()
+        trial.load(first)  # This also sets up what is made on first use.
+        in_order, changes = trial.load(second)
+        names = _names(changes)
+        if history := _history(changes, trial.census.inside([*makers.values()][-1])):
+            return _depends_on(history), alone
+        if has_state:
+            return _depends_on(names), alone
+
+        assign_all({place: new + _FAR_AHEAD for place, new in changes.items() if type(new) is int})
+        later: _Digests = {}
+        try:
+            later, _ = trial.load(second)
+        except Exception:  # The counter may be an index.
+            return _depends_on(names), alone
+        if alone == in_order == later:
+            return Verdict(), alone
+
+        trial.undo()
+        again, _ = trial.load(second)
+        if again == alone and names:
+            return _depends_on(names), alone
+        loads = alone, in_order, later, again
+        parts = [name for name in alone if len({each.get(name) for each in loads}) > 1]
+        return Verdict(unrepeatable=listed(parts or ["batch"])), alone
+    finally:
+        trial.undo()
+        trial.census.close()
+
+
+def _names(changes: Values) -> list[str]:
+    """Names the changed variables, and a container as a whole."""
+    return [holder.name(key if holder.has_attributes else WHOLE) for holder, key in changes]
+
+
+def _history(changes: Values, of_collator: set[Holder]) -> list[str]:
+    """Names the changes that may affect a later batch, even if they have not affected this one."""
+    return [
+        holder.name()
+        for holder, _ in changes
+        if type(holder) is RandomGenerator or (type(holder) is Elements and holder in of_collator)
+    ]
+
+
+class _Probe(Request):
+    def __init__(self, first: object, second: object) -> None:
+        self.requests = first, second
+
+    def answer(self, fetch: Callable[[Any], Any], dataset: object, collator: object) -> Any:
+        def load(request: object) -> Any:
+            return answer(fetch, dataset, collator, request)
+
+        return probe(load, dataset, collator, *self.requests)
+
+
+def probe_loader(loader: Any, first: object, second: object) -> Verdict:
+    """Probes a map-style loader with two of its requests, in a loader worker if it has any."""
+
+    def ask(requests: list[object], workers: int) -> Any:
+        own = copy.copy(loader)  # A copy has no journal.
+        generator = torch.Generator().manual_seed(workers)
+        vars(own).update(batch_sampler=requests, num_workers=workers, generator=generator)
+        vars(own).update(persistent_workers=False, pin_memory=False, _iterator=None)
+        return list(own)[-1]
+
+    verdict: Verdict
+    verdict, digests = ask([_Probe(first, second)], min(loader.num_workers, 1))
+    if loader.num_workers > 1 and verdict == Verdict():
+        if _digests(ask([Request(), second], workers=2)) != digests:
+            return Verdict(state="a batch depends on which of the loader's workers loads it")
+    return verdict

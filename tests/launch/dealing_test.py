@@ -1,0 +1,113 @@
+"""Only the worker that computes a batch loads it, and the result is that of plain `python`."""
+
+import json
+import re
+
+import pytest
+from launching import SCRIPTS, WAITING, assert_close, launch, plain, sha_of
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
+TRAINER = SCRIPTS / "dealt_data.py"
+LOOP = SCRIPTS / "dealt_loop.py"
+NO_AUDITS = ["cluster.audit_cost=0"]
+# Each of two probes loads up to five batches, and the steps 1, 2, 3, 5 and 9 one more.
+CHECKED_SAMPLES = 4 * (10 + 5)
+KILL = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=5"]}
+
+
+def result_in(text):
+    return json.loads(re.search("RESULT (.*)", text)[1])
+
+
+def take_loads(case):
+    """Returns the number of samples that all processes have loaded since the last call."""
+    files = list(case.folder.glob("loads.*"))
+    total = sum(each.stat().st_size for each in files)
+    for each in files:
+        each.unlink()
+    return total
+
+
+def notices(run):
+    return re.findall(r"teson: (?:every worker loads|warning|`).*", run.text())
+
+
+@pytest.mark.parametrize("kinds", ["", "workers", "workers persistent", "schedule"])
+def test_all_workers_together_load_what_plain_python_does(case, kinds):
+    command = [TRAINER, *kinds.split()]
+    expected = result_in(plain(case, command))
+    loads = take_loads(case)
+    run = launch(case, "two", command, replicas=2, sets=WAITING + NO_AUDITS)
+    assert_close(result_in(run.text()), expected)
+    assert loads <= take_loads(case) <= loads + CHECKED_SAMPLES
+    assert not notices(run)
+
+    killed = launch(case, "killed", command, **KILL)
+    assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()
+
+
+def test_augmented_batches_are_those_of_a_worker_that_loads_all(case):
+    command = [TRAINER, "augmented"]
+    whole = launch(case, "whole", command, env={"TESON_LOAD_ALL": "1"})
+    launch(case, "run", command, replicas=1, options=["--shards=2", "--steps=3"])
+    run = launch(case, "run", command, **KILL)
+    assert sha_of(run) == sha_of(whole) and not notices(run), run.text()
+    assert_close(result_in(run.text()), result_in(whole.text()), tolerance=0)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "variable"),
+    [
+        ("carrying", "Collator.previous"),
+        ("carrying workers", "Collator.previous"),
+        ("threshold", "Rows.reads"),
+    ],
+)
+def test_data_with_state_is_loaded_by_every_worker(case, kinds, variable):
+    command = [TRAINER, *kinds.split()]
+    run = launch(case, "run", command, replicas=2, sets=WAITING)
+    assert_close(result_in(run.text()), result_in(plain(case, command)))
+    assert any("loads every batch, since" in each and variable in each for each in notices(run))
+
+
+@pytest.mark.parametrize("kind", ["unrepeatable", "flaky"])
+def test_unrepeatable_data_trains_on_with_one_warning(case, kind):
+    command = [TRAINER, kind]
+    launch(case, "run", command, replicas=2, sets=WAITING, options=["--steps=3"])
+    run = launch(case, "run", command, **KILL)
+    sha_of(run)
+    assert len(run.summary()["failures"]) == 1, run.text()
+    (warning,) = (line for each in case.runs for line in notices(each))
+    assert "samples of Rows gave two different batches" in warning
+    assert "a failure may change bits" in warning
+
+
+@pytest.mark.parametrize(
+    "kinds", ["schedule", "prepared schedule", "workers", "prepared workers persistent"]
+)
+def test_a_loop_loads_each_batch_once(case, kinds):
+    command = [LOOP, *kinds.split()]
+    expected = result_in(plain(case, [*command, "plain"]))
+    loads = take_loads(case)
+    run = launch(case, "two", command, replicas=2, sets=WAITING + NO_AUDITS)
+    assert_close(result_in(run.text()), expected)
+    assert loads <= take_loads(case) <= loads + CHECKED_SAMPLES
+    assert not notices(run)
+
+    launch(case, "killed", command, options=["--steps=3"])
+    killed = launch(case, "killed", command, **KILL | {"inject": ["kill:replica=0,step=9"]})
+    assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()
+
+
+@pytest.mark.parametrize("kinds", ["augmented", "augmented workers persistent"])
+def test_a_loops_augmentations_are_those_of_plain_python(case, kinds):
+    command = [LOOP, *kinds.split()]
+    run = launch(case, "run", command, **KILL | {"inject": ["kill:replica=0,step=9"]})
+    assert result_in(run.text()) == result_in(plain(case, command)) and not notices(run)
+
+
+def test_a_loop_may_read_its_batches(case):
+    run = launch(case, "run", [LOOP, "reading"], **KILL)
+    assert_close(result_in(run.text()), result_in(plain(case, [LOOP, "reading", "plain"])))
+    (notice,) = notices(run)
+    assert "the script reads the batches from dealt_loop.py" in notice

@@ -56,18 +56,21 @@ def test_augmented_batches_are_those_of_a_worker_that_loads_all(case):
 
 
 @pytest.mark.parametrize(
-    ("kinds", "variable"),
+    ("kinds", "cause"),
     [
         ("carrying", "Collator.previous"),
         ("carrying workers", "Collator.previous"),
         ("threshold", "Rows.reads"),
+        ("stream carrying", "Collator.previous"),
+        ("stream reusing", "reuses the memory of its rows"),
+        ("stream workers", "the loader's workers"),
     ],
 )
-def test_data_with_state_is_loaded_by_every_worker(case, kinds, variable):
+def test_data_with_state_is_loaded_by_every_worker(case, kinds, cause):
     command = [TRAINER, *kinds.split()]
     run = launch(case, "run", command, replicas=2, sets=WAITING)
     assert_close(result_in(run.text()), result_in(plain(case, command)))
-    assert any("loads every batch, since" in each and variable in each for each in notices(run))
+    assert any("loads every batch, since" in each and cause in each for each in notices(run))
 
 
 @pytest.mark.parametrize("kind", ["unrepeatable", "flaky"])
@@ -111,3 +114,25 @@ def test_a_loop_may_read_its_batches(case):
     assert_close(result_in(run.text()), result_in(plain(case, [LOOP, "reading", "plain"])))
     (notice,) = notices(run)
     assert "the script reads the batches from dealt_loop.py" in notice
+
+
+@pytest.mark.parametrize("kinds", ["nested", "stream", "stream prepared"])
+def test_a_loop_keeps_its_result_through_a_kill(case, kinds):
+    command = [LOOP, *kinds.split()]
+    run = launch(case, "run", command, **KILL | {"inject": ["kill:replica=0,step=9"]})
+    assert_close(result_in(run.text()), result_in(plain(case, [*command, "plain"])))
+    assert len(run.summary()["failures"]) == 1 and not notices(run), run.text()
+
+
+@pytest.mark.parametrize("kinds", ["stream", "stream schedule"])
+def test_only_the_owner_collates_a_streams_batch(case, kinds):
+    command = [TRAINER, *kinds.split()]
+    expected = result_in(plain(case, command))
+    loads = take_loads(case)
+    run = launch(case, "two", command, replicas=2, sets=WAITING + NO_AUDITS)
+    assert_close(result_in(run.text()), expected)
+    # Both workers collate the first step, probe it, and collate one batch of each later step.
+    assert take_loads(case) <= loads + CHECKED_SAMPLES + 4 * (8 + 2 * 4 + 12) < 1.5 * loads
+
+    killed = launch(case, "killed", command, **KILL)
+    assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()

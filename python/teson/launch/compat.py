@@ -207,6 +207,7 @@ ACCELERATE = Dependency(
     {
         "accelerate.state:GradientState": "_set_sync_gradients",
         "accelerate.data_loader:DataLoaderShard": "self._non_blocking",
+        "accelerate.data_loader:DataLoaderDispatcher": "self._non_blocking self.slice_fn",
     },
 )
 ACCELERATOR = ACCELERATE._replace(

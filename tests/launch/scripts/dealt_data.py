@@ -48,7 +48,16 @@ class Rows(torch.utils.data.Dataset):
 
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return map(row, range(192))
+        if "reusing" in kinds:
+            return self.reusing()
+        return map(row, range(400))
+
+    def reusing(self):
+        buffers = [row(0) for _ in range(4)]
+        for index in range(400):
+            for name, value in row(index).items():
+                buffers[index % 4][name].copy_(value)
+            yield buffers[index % 4]
 
 
 class Collator:
@@ -57,7 +66,7 @@ class Collator:
         self.previous = []
 
     def __call__(self, rows):
-        if "stream" in kinds:
+        if "stream" in kinds and trainer.is_in_train:
             os.write(tally, b"." * len(rows))
         if "carrying" in kinds:
             rows, self.previous[:] = rows + self.previous, rows[-1:]

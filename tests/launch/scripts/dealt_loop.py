@@ -29,12 +29,22 @@ class Rows(torch.utils.data.Dataset):
         return self.rows[index] * (torch.arange(4) < self.shown) + noise
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(rows.rows)
+
+    def __len__(self):
+        return len(rows)
+
+
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 4)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
 rows = Rows(88)
 workers = {"num_workers": 2 * ("workers" in kinds), "persistent_workers": "persistent" in kinds}
 loader = DataLoader(rows, batch_size=4, shuffle=True, **workers)
+if "stream" in kinds:
+    loader = DataLoader(Stream(), batch_size=4, **workers)
 validation = DataLoader(Rows(30), batch_size=4, **workers)
 if "prepared" in kinds:
     from accelerate import Accelerator
@@ -78,9 +88,10 @@ for _ in steps(range(2)):
             rows.shown = 1 + step % 4
         if "reading" in kinds:
             optimizer.param_groups[0]["lr"] = torch.cat(batches).abs().mean().item() / 10
-        accumulate(backward, batches)
-        optimizer.step()
-        optimizer.zero_grad()
+        for _ in steps(range(2)) if "nested" in kinds else [0]:
+            accumulate(backward, batches)
+            optimizer.step()
+            optimizer.zero_grad()
 with torch.no_grad():
     losses = evaluate(lambda batch: loss_of(batch).item(), validation)
 print("RESULT", json.dumps([{"loss": loss} for loss in losses]))

@@ -6,6 +6,7 @@ import enum
 import json
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -18,7 +19,7 @@ from teson.launch import NamedObjects, Refusal, Unsupported, compat
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
-from teson.launch.runtime import process, randomness, read_only
+from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.isolation import ItemIsolation, no_changes
 from teson.launch.state.registry import StateRegistry, UncomparedState
@@ -171,8 +172,9 @@ class StepRunner:
 
     def may_deal(self) -> bool:
         """Whether a loader that is read from here on may yield DeferredBatches."""
-        # In a call of a replicated actor, all workers must see a loader's exception.
-        if self.is_local or self.workers.call or not process.is_main_thread():
+        if self.is_local or threading.current_thread() is not threading.main_thread():
+            return False
+        if self.workers.call:  # All workers of a replicated actor must see a loader's exception.
             return False
         self.script.join()
         return self.script.version >= Version.DEALT_BATCHES

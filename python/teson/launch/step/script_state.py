@@ -201,9 +201,10 @@ class ScriptState:
         """Restores the saved state, once the innermost saved loop has yielded `value`."""
         assert self._saved is not None and self.position.target is not None
         state = self._saved.skeleton
+        other_data = f"the loop at {scope.place} yields other data"
+        other_data += self.surroundings.explain_other_data()
         if digest(value) != state["value"]:
-            cause = self.surroundings.explain_other_data()
-            raise took_another_path(f"the loop at {scope.place} yields other data{cause}")
+            raise took_another_path(other_data)
         sources = self.surroundings.sources
         found = self._found
         self._found = None
@@ -213,7 +214,8 @@ class ScriptState:
             self._registry.load(state["kept"], state.get("structure", {}), self._saved)
             if found:
                 self.surroundings.load(found, failed)
-        self._dealer.load(self._saved.load(state.get("dealt_read_ahead")))
+        if not self._dealer.load(self._saved.load(state.get("dealt", {}))):
+            raise took_another_path(other_data)
         accelerators.load(state.get("accelerators", {}))
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:] = self.position.target
@@ -226,7 +228,7 @@ class ScriptState:
 
     def save(self) -> Any:
         """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md)."""
-        dealt_read_ahead = self._dealer.save()  # It may load a batch, and so fill a cache.
+        dealt = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
         results = process.current and process.current.results
         state: dict[str, Any] = {
@@ -240,7 +242,7 @@ class ScriptState:
             "version": self.version,
             "accelerators": accelerators.save(),
             "value": digest(self._value),
-            "dealt_read_ahead": dealt_read_ahead,
+            "dealt": dealt,
             "random": randomness.get_state(),
             "files": results.checksums() if results else {},
             "kept": kept,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -44,23 +44,24 @@ class DeferredBatch:
     # The owner's digest of the batch, and its number of tokens, are known after a load round.
     digest: int | None = None
     tokens = 0
+    announced_after = -1  # the number of boundaries before that round
     measures: Sequence[float] = ()  # what else the owner has sent
     settings: Snapshot | None = None  # of the data set and collator, when the batch was yielded
     is_read_ahead = False  # whether the loader has yielded it during the previous step
     is_requested = False  # whether a loader worker has been asked for it
+    rows: Any = None  # what a stream has yielded, in the place of indices
     fetched = _UNLOADED  # the batch in host memory, until `load` hands it out
     _value = _UNLOADED
     _own_digest: int | None = None
     _transfer: tuple[object, bool] | None = None
 
-    def __init__(self, position: int, contents: Any) -> None:
-        """`contents` are the sampler's indices, or a stream's rows."""
+    def __init__(self, position: int, indices: Any) -> None:
         self.position = position
-        self.contents = contents
+        self.indices = indices
 
     def _teson_identity(self) -> object:
         """Returns what a digest covers of this batch."""
-        return list(self.contents)
+        return list(self.indices)
 
     def to(self, device: object, non_blocking: bool = False) -> DeferredBatch:
         """Accelerate's loader calls this method, which takes effect once the batch is loaded."""
@@ -101,6 +102,18 @@ class DeferredBatch:
             self._value = value
             self.fetched = _UNLOADED
         return self._value
+
+    def replace(self, saved: Any) -> None:
+        """Takes a saved copy of the batch in the place of what this worker would load."""
+        own = self.fetch()
+        if digest(own) == digest(saved):
+            return
+        self._own_digest = None
+        if isinstance(own, MutableMapping):  # Its class may matter.
+            own.clear()
+            own.update(saved)
+        else:
+            self.fetched = saved
 
     def release(self) -> None:
         """Frees the batch. A later `load` loads it again."""

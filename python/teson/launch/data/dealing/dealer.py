@@ -6,14 +6,14 @@ import itertools
 import os
 import struct
 import sys
-from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Protocol
 
 import torch
 
-from teson.launch import NamedObjects
+from teson.launch import NamedObjects, StateDict
 from teson.launch.runtime import notes, process
 from teson.launch.state.values import as_data, digest, is_data
 from teson.launch.state.variables import module_variable
@@ -21,6 +21,7 @@ from teson.launch.state.variables import module_variable
 from .batches import DeferredBatch, tokens_in
 from .passes import Plan, dealing
 from .probe import Verdict
+from .streams import StreamPass
 
 # Returns the numbers that all workers need of a batch. They must be as many for each batch.
 Measure = Callable[[Any], Sequence[float]]
@@ -49,6 +50,9 @@ class Dealer:
         self._owned: dict[int, list[int]] = {}
         self._coming: list[DeferredBatch] = []  # a step's batches, until their load round
         self._measure: Measure | None = None
+        # A restarted worker has missed the load rounds before its first boundary. So on all
+        # workers, a load round counts only until the next boundary.
+        self._boundaries = 0
 
     def read(
         self,
@@ -65,12 +69,14 @@ class Dealer:
         if not self._runner.may_deal():
             yield from loader
             return
-        if obstacle := _obstacle(loader):
+        if obstacle := _obstacle(loader, is_training=bool(step_size)):
             self.explain(obstacle, of_evaluation=not step_size)
             yield from loader
             return
         base = getattr(loader, "base_dataloader", loader)
-        size = len(base.dataset) if hasattr(type(base.dataset), "__len__") else 0
+        is_stream = isinstance(base.dataset, torch.utils.data.IterableDataset)
+        has_length = not is_stream and hasattr(type(base.dataset), "__len__")
+        size = len(base.dataset) if has_length else 0
         plan = Plan(
             group=step_size or self._runner.workers.count,
             decide=partial(self._decide, (site, size), not step_size),
@@ -79,6 +85,10 @@ class Dealer:
             seeds=not is_seeded,
             others=others or {},
         )
+        if is_stream:
+            is_worker = self._runner.workers.may_restart
+            yield from StreamPass(loader, plan, self._explain_stream) if is_worker else loader
+            return
         with dealing(base, plan) as held:
             batches = iter(loader)
             first = list(itertools.islice(batches, 1))
@@ -121,6 +131,17 @@ class Dealer:
             )
             self._say(("loads all", obstacle), text, per_session=True)
 
+    def _explain_stream(self, obstacle: str) -> None:
+        workers = self._runner.workers.count
+        if obstacle:
+            self.explain(obstacle)
+        elif workers > 1:
+            text = (
+                "every worker reads all rows of the stream, and collates only its own batches. "
+                f"With a map-style data set, {workers} workers would share the reading ({_GUIDE})"
+            )
+            self._say("reads all rows", text, per_session=True)
+
     def _warn_of_difference(self, name: str, detail: str = "") -> None:
         text = (
             f"warning: the same samples of {name} gave two different batches{detail}. Training "
@@ -156,15 +177,16 @@ class Dealer:
 
     def at_boundary(self) -> None:
         """Loads the coming step's batches before the script can change their data set."""
-        coming = self._coming
-        self._coming = []
-        self.announce(coming, self._measure)
+        self._boundaries += 1
+        self.announce(self._coming, self._measure)
 
     def announce(self, items: Sequence[Any], measure: Measure | None = None) -> None:
         """Holds a load round for a step's items, if some are DeferredBatches that need one."""
         batches = [each for each in items if type(each) is DeferredBatch]
-        if all(each.digest is not None for each in batches):
+        if all(each.announced_after == self._boundaries for each in batches):
             return
+        if self._coming and self._coming[0] is batches[0]:
+            self._coming = []
         owned = []
 
         def load(index: int) -> bytes:
@@ -185,6 +207,7 @@ class Dealer:
         layout = struct.Struct(f"<Qq{max(map(len, summaries)) // 8 - 2}d")
         for batch, summary in zip(batches, layout.iter_unpack(b"".join(summaries))):
             batch.digest, batch.tokens, *batch.measures = summary
+            batch.announced_after = self._boundaries
         self._owned[len(items)] = sorted(set(owned))
         batches[-1].source.expect(self._owned, batches[-1].position + 1)
         step = self._runner.workers.step
@@ -198,29 +221,33 @@ class Dealer:
         self._warn_of_difference(batch.source.name)
         return False
 
-    def save(self) -> object:
-        """Returns the batch that was read ahead with settings that a restart will not have."""
-        first = self._coming[0] if self._coming else None
-        if first is None or not first.is_read_ahead or not first.settings:
-            return None
-        if all(old is new for old, new in zip(first.settings, first.source.snapshot())):
-            return None
-        return as_data(first.fetch()) if is_data(first.fetch()) else None
-
-    def load(self, saved: Any) -> None:
-        """Takes a result of `save`, once the script's objects have their saved state."""
+    def save(self) -> StateDict:
+        """Returns what a restart cannot tell from the indices of the coming step's batches."""
         if not self._coming:
-            return
-        first = self._coming[0]
+            return {}
+        saved: StateDict = {"is_coming": True}
+        first, last = self._coming[0], self._coming[-1]
+        settings = zip(first.settings or (), first.source.snapshot())
+        if any(old is not new for old, new in settings) and is_data(first.fetch()):
+            saved["read_ahead"] = as_data(first.fetch())
+        if type(last.source) is StreamPass:
+            saved["last"] = last.own_digest()
+        return saved
+
+    def load(self, saved: StateDict) -> bool:
+        """Takes a result of `save`, once the script's objects have their saved state.
+
+        Returns False if a stream is not where it was."""
+        if not self._coming:
+            return True
+        first, last = self._coming[0], self._coming[-1]
         first.is_read_ahead = False
         self._note_settings()
-        if saved is None or digest(own := first.fetch()) == digest(saved):
-            return
-        if isinstance(own, MutableMapping):  # Its class may matter.
-            own.clear()
-            own.update(saved)
-        else:
-            first.fetched = saved
+        if not saved:  # This worker has only replayed their step.
+            self._coming = []
+        if "read_ahead" in saved:
+            first.replace(saved["read_ahead"])
+        return "last" not in saved or last.own_digest() == saved["last"] or has_unrepeatable_data()
 
 
 def has_unrepeatable_data() -> bool:
@@ -234,14 +261,18 @@ def _read_ahead(batches: list[DeferredBatch]) -> DeferredBatch | None:
     return latest if latest and latest.position == batches[-1].position + 1 else None
 
 
-def _obstacle(loader: Any) -> str:
+def _obstacle(loader: Any, is_training: bool) -> str:
     """Returns why a loader cannot be dealt, whatever its data, or ""."""
-    is_prepared = type(loader) is module_variable("accelerate.data_loader", "DataLoaderShard")
-    base = loader.base_dataloader if is_prepared else loader
-    if isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset):
-        return "its data set is a stream"
+    is_stream = isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset)
+    prepared = ("DataLoaderShard", "DataLoaderDispatcher") if is_stream else ("DataLoaderShard",)
+    classes = [module_variable("accelerate.data_loader", name) for name in prepared]
+    base = loader.base_dataloader if type(loader) in classes else loader
     if type(base) is not torch.utils.data.DataLoader:
         return f"the batches come from a {type(base).__name__}, and not from a plain DataLoader"
-    if base.batch_sampler is None:
-        return "the loader has batch_size=None"
-    return "" if getattr(base, "in_order", True) else "the loader has in_order=False"
+    if not getattr(base, "in_order", True):
+        return "the loader has in_order=False"
+    if is_stream and not is_training:
+        return "its data set is a stream"
+    if is_stream:  # Accelerate's own loop would do the skipping.
+        return "the loader skips its first batches" if vars(loader).get("skip_batches") else ""
+    return "the loader has batch_size=None" if base.batch_sampler is None else ""

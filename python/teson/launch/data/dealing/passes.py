@@ -87,8 +87,8 @@ class DealtPass:
     def _sample(self, count: int) -> None:
         """Runs the sampler until it has yielded `count` batches in all."""
         for indices in itertools.islice(self._indices, max(count - self._sampled, 0)):
-            contents = indices if isinstance(indices, Sized) else list(indices)
-            batch = DeferredBatch(self._sampled, contents)
+            listed = indices if isinstance(indices, Sized) else list(indices)
+            batch = DeferredBatch(self._sampled, listed)
             self._ahead.append(batch)
             self._sampled += 1
             if self._depth:
@@ -100,8 +100,8 @@ class DealtPass:
 
     def _request(self, batch: DeferredBatch) -> object:
         if self._plan.seeds:
-            return Seeded(batch.contents, (self._seed, batch.position))
-        return batch.contents
+            return Seeded(batch.indices, (self._seed, batch.position))
+        return batch.indices
 
     def __iter__(self) -> DealtPass:
         return self

@@ -140,6 +140,14 @@ class DealtLoader(_Wrapper):
         return self._read(self._wrapped)
 
 
+def deal_batches(loader: Any, read: Callable[[Any], Iterator[Any]]) -> Any:
+    """Returns a loader whose batches come through `read`."""
+    if not isinstance(loader, RereadLoader):
+        return DealtLoader(loader, read)
+    loader._wrapped = DealtLoader(loader._wrapped, read)
+    return loader
+
+
 def skip_batches(skip: Callable[[Any, int], Any], dataloader: Any, num_batches: int = 0) -> Any:
     """Wraps a function that returns a loader without its first batches."""
     if isinstance(dataloader, DealtLoader):

@@ -19,9 +19,9 @@ from teson.launch.step.rounds import RoundKind
 
 from . import dealt
 from .data import (
-    DealtLoader,
     EvaluationWindows,
     Lookahead,
+    deal_batches,
     seed_batches,
     seeded_dataset,
     skip_batches,
@@ -107,7 +107,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
                 is_seeded=True,
                 others={"state": self.state},
             )
-            loader = DealtLoader(loader, read)
+            loader = deal_batches(loader, read)
         super()._run_epoch(**{**arguments, "train_dataloader": loader})
 
     def _teson_obstacle(self, loops: Sequence[str], step: str) -> str:

@@ -40,7 +40,13 @@ def test_a_right_resume_gets_no_warning_and_keeps_no_files(case, habit):
 
 @pytest.mark.parametrize(
     ("habit", "kill", "width"),
-    [("picks_best", 34, 8), ("picks_best", 24, 40_000), ("picks_best_at_start", 34, 8)],
+    [
+        ("picks_best", 34, 8),
+        ("picks_best", 24, 40_000),  # A large file is kept as a hard link.
+        ("picks_best_at_start", 34, 8),
+        ("picks_best_anew", 34, 40_000),
+        ("picks_best_anew", 54, 8),  # No step follows the save.
+    ],
 )
 def test_the_best_model_is_kept_if_a_restart_overwrites_it(case, habit, kill, width):
     import torch

@@ -28,7 +28,7 @@ def session(tmp_path, monkeypatch):
         saves = [{"name": str(each), "paths": [str(each)]} for each in saves]
         past = {"inputs": dict(recorded), "saves": saves, "was_completed": was_completed}
         changes = recorder.compare(past, ["train.py"], ranks)
-        recorder.begin(["train.py"], ranks)
+        recorder.begin(["train.py"], ranks, "run")
         for name in reads:
             recorder.on_access(Accessed(os.path.abspath(name), is_changed=False))
         for name in writes:
@@ -131,3 +131,10 @@ def test_an_installed_package_counts_by_its_version_or_its_files(session, monkey
     Path("site-packages/Library-1.0.dist-info").rename("site-packages/Library-1.1.dist-info")
     Path("site-packages/own/a.py").write_text("environ['SEED']")
     assert session() == ["site-packages/library", "site-packages/own/a.py"]
+
+
+def test_the_run_folder_is_no_input(session):
+    Path("run").mkdir()
+    session("run")
+    Path("run/metrics.jsonl").touch()
+    assert session() == []

@@ -81,6 +81,18 @@ class KeptFiles:
             file.chmod(status.st_mode)
 
     @muted()
+    def adopt(self, file: Path, other: KeptFiles) -> None:
+        """Keeps the version of `file` that `other` holds. Raises OSError if that fails."""
+        name = file.relative_to("/")
+        own = self.folder / "files" / name
+        for copy in (store / name for store in other._stores() if (store / name).exists()):
+            own.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                os.link(copy, own)
+            except OSError:  # It lies on another file system.
+                self._copy(copy, own)
+
+    @muted()
     def note_created(self, path: str, *, makes_folder: bool = True) -> None:
         """`restore` will take this new file or folder away, if our own folder exists."""
         if makes_folder:

@@ -114,6 +114,7 @@ class Protection:
         self._checkpoints: set[str] = set()  # the paths of earlier saves
         self._checkpoint_folders: set[str] = set()
         self._lasting_bytes = 0  # the size of the replaced files that stay
+        self._removed_models: dict[Path, tuple[os.stat_result, str]] = {}  # with their labels
         # These fields describe the present save, and are reset when a later step saves.
         self._step = 0
         self._written: set[str] = set()
@@ -164,6 +165,17 @@ class Protection:
                 self._keep(file, event, step, has_exported)
         if step:
             self._written.add(event.path)
+
+    def keep_replaced_models(self) -> None:
+        """Keeps the deleted, unloaded weights whose names are in use again, unlike old checkpoints.
+
+        Call it when a step or the script ends, while the save's backups still exist.
+        """
+        while self._removed_models:
+            file, (status, backup) = self._removed_models.popitem()
+            for label in self._labels_of_unloaded(file, status) if file.exists() else ():
+                with self._tolerating_errors():
+                    KeptFiles(self._folder / label).adopt(file, KeptFiles(self._folder / backup))
 
     def note_created(self, path: str, step: int) -> None:
         """Records a new path, which is removed if its save or an unchecked attempt is undone."""
@@ -259,9 +271,11 @@ class Protection:
             labels = self._labels_of_foreign(file, status) if step or has_exported else []
         else:
             labels = self._labels_of_own(file, status, step, is_truncated and has_exported)
-            is_overwritten = event.change != Change.REMOVE and file.is_relative_to(event.path)
-            if is_overwritten and self._is_unloaded_model(file, status, step, has_exported):
-                labels += self._labels_of_unloaded(file, status)
+            if self._is_unloaded_model(file, status, step, has_exported):
+                if event.change == Change.REMOVE:
+                    self._removed_models[file] = status, self.label(step) if step else job.label
+                elif file.is_relative_to(event.path):
+                    labels += self._labels_of_unloaded(file, status)
         if not labels:
             return
         self._bytes += status.st_size

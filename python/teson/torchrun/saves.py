@@ -8,6 +8,7 @@ but are never a reason to stop a job.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import enum
 import os
@@ -95,6 +96,7 @@ class Saves:
         self._logs: set[str] = set()  # paths and families of files that are no checkpoints
         self._last_families: set[str] = set()
         steps.on_step.append(self._on_step)
+        atexit.register(self.observe, self.protection.keep_replaced_models)
         file_events.listen(lambda event: self.observe(self._on_event, event))
 
     def observe(self, method: Callable[..., Any], *arguments: Any) -> Any:
@@ -283,6 +285,7 @@ class Saves:
     def _on_step(self) -> None:
         """Begins the next step's save, and checks whether the last export became a checkpoint."""
         with self._lock, file_events.muted():
+            self.protection.keep_replaced_models()
             ended = self._present
             self._present = Save(step=self.steps.count + 1)
             self._trainer = threading.current_thread()

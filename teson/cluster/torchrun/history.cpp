@@ -213,7 +213,9 @@ std::map<std::string, std::string> History::compare(const Fingerprint& first,
   std::map<std::string, std::string> found;
   const bool has_inputs = first.inputs != 0 && again.inputs != 0;
   if (has_inputs && first.inputs != again.inputs) {
-    const auto same = std::ranges::find(steps, again.inputs, &Fingerprint::inputs);
+    const auto same = std::ranges::find_if(steps, [&](const Fingerprint& print) {
+      return print.inputs == again.inputs && print.step != again.step;
+    });
     found["data"] =
         fmt::format("{}. Restore the data loader's position and its random state",
                     same == steps.end() ? "other inputs than before"

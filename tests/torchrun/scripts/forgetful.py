@@ -47,6 +47,8 @@ def validate(step):
     global best
     if habit.startswith("picks_best") and abs(step - 20) < best and dist.get_rank() == 0:
         best = abs(step - 20)
+        if habit == "picks_best_anew":
+            Path("out/best.pt").unlink(missing_ok=True)
         with open("out/best.pt", "wb") as file:
             torch.save([step, net.state_dict()], file)
 

@@ -162,11 +162,13 @@ class InputRecorder:
         changes += [f"{name} is gone" for name in gone if past["was_completed"]]
         return sorted(name.removeprefix(here) for name in changes)
 
-    def begin(self, command: list[str], ranks: str) -> None:
+    def begin(self, command: list[str], ranks: str, run_folder: str) -> None:
         """Records the command's variables, the job's size, and each file that the command names.
 
         Rank 0 would miss such a file if native code or a shell reads it.
         """
+        run = Path(os.path.realpath(run_folder))
+        self._output_folders |= set(map(str, (run, *run.parents)))
         self._send(_variables_of(command) | {_RANKS: ranks})
         for word in filter(None, (each.rpartition("=")[2] for each in command)):
             self.on_access(messages.Accessed(os.path.abspath(word), is_changed=False))

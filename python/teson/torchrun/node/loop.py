@@ -212,7 +212,9 @@ class Node:
                 text += "Keep checkpoints where all nodes see them"
                 self._controller.send(messages.Notice(text))
         if job.node == 0:
-            self._storage.thread.submit(self._inputs.begin, job.command, self._describe_size())
+            size = self._describe_size()
+            run_folder = os.path.dirname(job.logs)
+            self._storage.thread.submit(self._inputs.begin, job.command, size, run_folder)
         for local_rank in range(job.ranks):
             launched = Launched(self._controller, job, local_rank, self._launcher, self._storage)
             self._launched.append(launched)

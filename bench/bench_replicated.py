@@ -132,8 +132,6 @@ def main(folder: str) -> None:
     replicated_ms = cpu_ms(lambda: learner.last.call_one(tensor), TENSORS)
     report("10_mb_call.cpu_ms", replicated_ms, "ms")
     report("10_mb_call.of_ordinary", replicated_ms / ordinary_ms, "ratio")
-    if "--calls-only" in sys.argv:
-        return
     items = microbatches()
     times = []
     for _ in range(STEPS):

@@ -6,11 +6,27 @@
 
 namespace teson::train {
 
-Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, const std::string& own,
+namespace {
+
+constexpr std::size_t text_bytes_at_once = std::size_t{4} << 20;
+
+// Unlike an all-gather, this needs no buffer beside the text.
+Result<void> broadcast_text(comm::Communicator& ranks, std::span<char> text, int root,
+                            const std::function<void()>& on_progress) {
+  for (std::size_t first = 0; first < text.size(); first += text_bytes_at_once) {
+    const auto piece = text.subspan(first, std::min(text_bytes_at_once, text.size() - first));
+    TESON_TRY_VOID(ranks.broadcast(std::as_writable_bytes(piece), root).wait());
+    if (on_progress) on_progress();
+  }
+  return {};
+}
+
+}  // namespace
+
+Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, std::string own,
                                               const std::function<void()>& on_progress) {
-  constexpr std::size_t at_once = std::size_t{4} << 20;
   // The beginning of a text travels with its size, so short texts take only one collective.
-  constexpr std::size_t head_bytes = 56;
+  constexpr std::size_t head_bytes = 248;
   struct Head {
     std::size_t size;
     std::array<char, head_bytes> text;
@@ -23,7 +39,16 @@ Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, const s
     sizes.push_back(head.size);
     texts.emplace_back(head.text.data(), std::min(head.size, head_bytes));
   }
-  const std::size_t piece = at_once / sizes.size();
+  const auto is_long = [](std::size_t size) { return size > head_bytes; };
+  if (std::ranges::count_if(sizes, is_long) == 1) {
+    const auto root = std::ranges::find_if(sizes, is_long) - sizes.begin();
+    std::string& text = texts[static_cast<std::size_t>(root)];
+    if (root == ranks.rank()) text = std::move(own);
+    text.resize(sizes[static_cast<std::size_t>(root)]);
+    TESON_TRY_VOID(broadcast_text(ranks, text, static_cast<int>(root), on_progress));
+    return texts;
+  }
+  const std::size_t piece = text_bytes_at_once / sizes.size();
   for (std::size_t first = head_bytes; first < std::ranges::max(sizes); first += piece) {
     std::vector<std::size_t> cuts{0};
     for (const std::size_t size : sizes)

@@ -30,7 +30,7 @@ Result<std::vector<T>> gather_values(comm::Communicator& ranks, const T& own) {
 }
 
 /// The same for texts of any length. Calls `on_progress`, if set, after every few megabytes.
-Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, const std::string& own,
+Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, std::string own,
                                               const std::function<void()>& on_progress = {});
 
 /// The ranks of one replica group, as one of them sees it. They share the optimizer's state and
@@ -75,9 +75,9 @@ class Group {
     return from_leader(leads() ? gather_values(column, own) : std::vector<T>());
   }
   Result<std::vector<std::string>> texts_from_leaders(
-      comm::Communicator& column, const std::string& own,
+      comm::Communicator& column, std::string own,
       const std::function<void()>& on_progress = {}) const {
-    return from_leader(leads() ? train::gather_texts(column, own, on_progress)
+    return from_leader(leads() ? train::gather_texts(column, std::move(own), on_progress)
                                : std::vector<std::string>());
   }
 

@@ -233,6 +233,10 @@ class Journal:
 
     def add_outcome(self, number: int, outcome: bytes) -> None:
         self._append(Kind.OUTCOME, number, outcome, reserve=0)
+        # Only a replay reads the call again, so the next call can reuse its pages of the cache.
+        call = self._segments[-1].records.get((Kind.CALL, number))
+        if call and call.size >= _RESERVE_BYTES:
+            os.posix_fadvise(self._file, call.offset, call.size, os.POSIX_FADV_DONTNEED)
 
     def _append(self, kind: Kind, number: int, payload: bytes, reserve: int) -> None:
         segment = self._segments[-1]

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <map>
 #include <string>
+#include <utility>
 
 #include "teson/train/group.h"
 #include "teson/train/script/script.h"
@@ -26,8 +27,12 @@ inline Result<ItemValues> merge_items(const std::vector<std::string>& texts) {
 /// A collective of all groups that `column` connects: everybody's values.
 inline Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
                                        const ItemValues& own, const OnProgress& on_progress) {
-  TESON_TRY(const auto of_group, group.gather_texts(net::encode(own)).and_then(merge_items));
-  return group.texts_from_leaders(column, net::encode(of_group), on_progress).and_then(merge_items);
+  std::string text = net::encode(own);
+  if (group.size() > 1) {
+    TESON_TRY(const auto of_group, group.gather_texts(text).and_then(merge_items));
+    text = net::encode(of_group);
+  }
+  return group.texts_from_leaders(column, std::move(text), on_progress).and_then(merge_items);
 }
 
 /// There must be one for each of `count` items.

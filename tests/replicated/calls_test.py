@@ -3,10 +3,12 @@
 import os
 import shutil
 import signal
+import sys
 import time
 
 import pytest
 import torch
+from actor_programs import processes, start
 from harness import HANG_SECONDS, wait_until
 from learners import (
     BadSample,
@@ -133,7 +135,7 @@ def test_attributes_and_clocks_and_passing_errors_survive_the_job(case, spawn, h
     [
         ("keep_function", "`self.callback`, which cannot be saved"),
         ("overwrite", "which cannot be undone"),
-        ("diverge", "whether the endpoint has raised"),
+        ("break_optimizer", "RuntimeError"),
         ("crash", "SIGSEGV"),
     ],
 )
@@ -151,6 +153,34 @@ def test_a_call_that_ends_the_job_has_no_effect(case, spawn, faults, name, words
     assert call(learner.state)["log"] == [1, 2]
     torch.testing.assert_close(call(learner.weights), plain_weights(1))
     assert faults.empty()
+
+
+def test_an_exception_on_one_follower_costs_no_call(spawn, faults):
+    learner = spawn(Learner, replicas=2, sets=["cluster.min_replicas=2"])
+    call(learner.update, batches(1))
+    call(learner.diverge)
+    call(learner.update, batches(2))
+    assert call(learner.state)["log"] == ["on all workers"]
+    torch.testing.assert_close(call(learner.weights), plain_weights(1, 2))
+    assert faults.empty()
+
+
+def test_a_transient_error_does_not_turn_into_an_effect_in_a_replay(case, spawn):
+    learner = spawn(Learner)
+    path = case.folder / "note.txt"
+    assert type(error_of(learner.note_file, str(path)).exception) is FileNotFoundError
+    assert not events(case.folder / "run", "failure")
+    assert "has had no effect" in str(error_of(learner.note_file, str(path), first="half done"))
+    path.write_text("now it is there")
+    call(learner.update, batches(1))
+    drawn = call(learner.draw)
+    kill_job(case)
+    assert call(learner.state)["log"] == []
+
+    undisturbed = spawn(Learner, run_dir=case.folder / "undisturbed")
+    call(undisturbed.update, batches(1))
+    assert call(undisturbed.draw) == drawn
+    assert call(undisturbed.draw) == call(learner.draw)
 
 
 def test_a_replay_with_other_arguments_fails_the_actor_and_loses_nothing(case, spawn, faults):
@@ -180,6 +210,7 @@ def test_an_idle_actor_admits_a_replacement_and_saves(case, spawn):
         _, workers = job_processes(case)
         os.kill(workers[0], signal.SIGKILL)
         wait_for_events(run, "rejoin", rejoins)
+    print([(each["kind"], each["time"]) for each in lines(run, "events.jsonl")])
     assert not events(run, "resumed")
     steps = len(lines(run, "metrics.jsonl"))
     time.sleep(3)
@@ -191,6 +222,32 @@ def test_an_idle_actor_admits_a_replacement_and_saves(case, spawn):
     resumed = spawn(Learner)
     assert call(resumed.state)["log"] == ["after the last step"]
     torch.testing.assert_close(call(resumed.weights), plain_weights(1))
+
+
+IDLE_PROGRAM = """
+import sys, time
+from learners import Learner
+from teson.actor import this_host
+
+if __name__ == "__main__":
+    options = ["--set=train.device=cpu", "--set=cluster.heartbeat_ms=1000"]
+    learner = this_host().spawn_replicated("learner", Learner, run_dir="run", options=options)
+    learner.note.call_one("before the signal").get()
+    print("idle", flush=True)
+    time.sleep(3600)
+"""
+
+
+def test_sigterm_to_an_idle_program_saves(case, spawn):
+    (case.folder / "program.py").write_text(IDLE_PROGRAM)
+    run = start(case, "program.py", env={"PYTHONPATH": os.pathsep.join(sys.path)})
+    run.wait_text("idle")
+    wait_until(lambda: lines(case.folder / "run", "metrics.jsonl"), 30, run.text)
+    run.process.terminate()
+    run.wait()
+    wait_until(lambda: not processes(case), 60, lambda: processes(case))
+    shutil.rmtree(case.folder / "run/journal")
+    assert call(spawn(Learner).state)["log"] == ["before the signal"]
 
 
 def resident_bytes(pid):

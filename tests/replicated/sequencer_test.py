@@ -104,10 +104,10 @@ def test_an_answered_call_has_taken_effect_exactly_once(tmp_path, seed):
         elif kind == 95:
             world.save()
         elif kind == 96:
-            world.front.blame_running_call("a segfault")
+            world.front.on_job_failure("a segfault")
             world.start_job()
         elif kind == 97:
-            world.front.forget_running_call()
+            world.front.on_job_interruption()
             world.start_job(newest=-2 if len(world.saved) > 1 else -1)
             world.poll()
             world.save()

@@ -109,9 +109,22 @@ class Learner(Actor):
 
     @endpoint
     def diverge(self):
-        self.log.append("never")
-        if self.job.once(os.getpid) == os.getpid():
-            raise OSError("only the leader has this problem")
+        self.log.append("on all workers")
+        if self.job.once(os.getpid) != os.getpid():
+            raise ValueError("only a follower has this problem")
+
+    @endpoint
+    def note_file(self, path, first=None):
+        if first:
+            self.log.append(first)
+        random.random()
+        self.log.append(pathlib.Path(path).read_text())
+
+    @endpoint
+    def break_optimizer(self):
+        self.job.accumulate(self.backward, batches(0))
+        self.optimizer.state[self.model[2].bias]["exp_avg"] = torch.zeros(7)
+        self.optimizer.step()  # It updates the other parameters first.
 
     @endpoint(read_only=True)
     def state(self):

@@ -77,6 +77,11 @@ class Outcome:
     has_raised: bool = False
 
 
+def may_be_transient(error: BaseException) -> bool:
+    """Whether the same code may well succeed at another time, or on another worker."""
+    return isinstance(error, (OSError, MemoryError)) or type(error).__name__ == "OutOfMemoryError"
+
+
 class Call:
     """One running call. `earlier` is its outcome, if the call is being replayed."""
 
@@ -93,10 +98,8 @@ class Call:
         is_device_fault = any(cls.__name__ == "AcceleratorError" for cls in type(error).__mro__)
         if not isinstance(error, Exception) or isinstance(error, Refusal) or is_device_fault:
             return False
-        # An audit would take a passing fault of this worker for a wrong gradient.
-        is_passing = isinstance(error, (OSError, MemoryError))
-        is_passing |= type(error).__name__ == "OutOfMemoryError"
-        return not (self.is_in_audit and is_passing)
+        # An audit would take a transient fault of this worker for a wrong gradient.
+        return not (self.is_in_audit and may_be_transient(error))
 
     def begin_round(self, is_step: bool) -> None:
         self._round += 1

@@ -131,7 +131,10 @@ class Job:
         if runner.is_local or not items:
             return list(map(compute, range(len(items))))
         position = runner.script.position
-        if len(position.frames) == 1 and (runner.workers.may_restart or not _runs_in_actor()):
+        is_in_loop = len(position.frames) > 1
+        if not (is_in_loop or runner.workers.may_restart) and (actor := _running_actor()):
+            runner.keep_attributes(actor)
+        elif not is_in_loop:
             raise Refusal(
                 f"job.accumulate() at {location(caller())} is outside any `for ... in "
                 "job.steps(...)`, so the job could be neither saved nor joined"
@@ -175,7 +178,8 @@ class Job:
         return self._runner.once(function)
 
 
-def _runs_in_actor() -> bool:
-    """Whether an actor's method is running, as when a replicated actor's class is tested alone."""
+def _running_actor() -> Actor | None:
+    """Finds the actor whose method runs, as when a replicated actor's class is tested alone."""
     frames = (frame for frame, _ in traceback.walk_stack(caller()) if frame.f_code.co_argcount)
-    return any(isinstance(each.f_locals.get(each.f_code.co_varnames[0]), Actor) for each in frames)
+    firsts = (each.f_locals.get(each.f_code.co_varnames[0]) for each in frames)
+    return next((each for each in firsts if isinstance(each, Actor)), None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import traceback
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Callable, NamedTuple
@@ -12,7 +13,7 @@ import torch
 from teson.actor import codec, message
 from teson.actor.message import script
 from teson.launch import Refusal
-from teson.launch.calls import Call, Failure, Outcome
+from teson.launch.calls import Call, Failure, Outcome, may_be_transient
 from teson.launch.runtime import process, randomness
 from teson.launch.state.values import dense, hash_text, map_leaves
 from teson.launch.step.runner import StepRunner
@@ -32,7 +33,7 @@ class Answer(NamedTuple):
     """What a call has come to. Every worker holds it until the front has it."""
 
     key: int
-    outcome: Outcome
+    outcome: Outcome | None  # None: a replay leaves the call out.
     value: object = None
     failure: Failure | None = None
 
@@ -47,6 +48,13 @@ class Answer(NamedTuple):
 
 def _on_host(leaf: object) -> object:
     return dense(leaf).cpu() if isinstance(leaf, torch.Tensor) else leaf
+
+
+def _is_from_optimizer(error: Exception) -> bool:
+    """Whether an optimizer has raised the error, and so may have applied a part of its step."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    steps = (frame for frame in frames if frame.f_code.co_name == "step")
+    return any(isinstance(each.f_locals.get("self"), torch.optim.Optimizer) for each in steps)
 
 
 def _earlier_outcome(data: bytes | memoryview) -> Outcome | None:
@@ -86,28 +94,40 @@ class Callee:
         call = Call(earlier, is_read_only=order.key < 0)
         call.before_step = self._note_cleared_gradients
         process.worker().output.is_replaying = earlier is not None
-        answer = Answer(order.key, call.outcome)
+        random_state, counts = randomness.get_state(), self.state.round_counts.copy()
+        name, value, error = self._run_endpoint(call, order)
+        process.worker().output.is_replaying = False
+        answer = Answer(order.key, call.outcome, value, Failure.of(error) if error else None)
+        call.outcome.has_raised = error is not None
+        if call.outcome.gradients:
+            call.outcome.arithmetic = self._workers.arithmetic
+        if earlier:
+            self._compare(f"call {order.key} ({name})", call.outcome, earlier, error)
+        elif error and order.key > 0 and may_be_transient(error) and not call.outcome.failures:
+            # A replay would not raise this error at the same place, so it must leave the call out.
+            if self._changes.has_changed or call.outcome.gradients:
+                raise error
+            randomness.set_state(random_state)
+            self.state.round_counts = counts
+            return answer._replace(outcome=None)
+        return answer
+
+    def _run_endpoint(self, call: Call, order: Order) -> tuple[str, object, Exception | None]:
+        """Returns the endpoint's name, and its value or the error for its caller."""
         name = "an endpoint"
+        self._cleared = None
         with ExitStack() as stack:
             try:
                 name, args, kwargs = codec.decode(memoryview(order.call))
                 stack.enter_context(self._surrounding(call, order, name))
                 method = BUILT_IN.get(name) or getattr(type(self.instance), name)
-                answer = answer._replace(value=method(self.instance, *args, **kwargs))
+                return name, method(self.instance, *args, **kwargs), None
             except Exception as error:
-                if not call.is_answer(error):
+                if not call.is_answer(error) or _is_from_optimizer(error):
                     raise
-                answer = answer._replace(failure=Failure.of(error))
                 for parameter in self._cleared or ():
                     parameter.grad = None
-        self._cleared = None
-        process.worker().output.is_replaying = False
-        call.outcome.has_raised = answer.failure is not None
-        if call.outcome.gradients:
-            call.outcome.arithmetic = self._workers.arithmetic
-        if earlier:
-            self._compare(f"call {order.key} ({name})", answer, earlier)
-        return answer
+                return name, None, error
 
     @contextmanager
     def _surrounding(self, call: Call, order: Order, name: str) -> Iterator[None]:
@@ -133,13 +153,16 @@ class Callee:
                 each for each in self._runner.registry.trainable() if each.grad is None
             ]
 
-    def _compare(self, call: str, answer: Answer, earlier: Outcome) -> None:
+    def _compare(
+        self, call: str, outcome: Outcome, earlier: Outcome, error: Exception | None
+    ) -> None:
         """Raises Refusal if a replayed call has evidently had another effect than at first."""
-        outcome = answer.outcome
         is_comparable = process.is_deterministic() and outcome.arithmetic == earlier.arithmetic
-        if answer.failure and not earlier.has_raised:
-            difference = f"has raised {answer.failure.error()!r}"
-        elif earlier.has_raised and not answer.failure:
+        if error and not earlier.has_raised:
+            if may_be_transient(error):
+                raise error  # Another try may get through.
+            difference = f"has raised {error!r}"
+        elif earlier.has_raised and not error:
             difference = "has not raised the exception that its caller got"
         elif len(outcome.gradients) != len(earlier.gradients):
             difference = "has taken another number of steps"

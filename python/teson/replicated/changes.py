@@ -30,6 +30,7 @@ class ChangeWatch:
         self._census = runner.script.surroundings.census
         self._kept = set(self._registry.objects)
         self._reads = collections.Counter[str]()  # by endpoint
+        self.has_changed = False  # whether the latest journaled call has changed any state
         self._writing_reads: set[str] = set()  # the read-only endpoints that have changed something
 
     @contextmanager
@@ -53,15 +54,22 @@ class ChangeWatch:
     @contextmanager
     def saving(self, endpoint: str) -> Iterator[None]:
         """Surrounds a journaled call. Raises Refusal if it leaves state that cannot be saved."""
+        tensors = self._registry.tensors()
+        versions = list(map(_version_of, tensors))
+        changed: set[Holder] = set()
         suspects: dict[Place, None] = {}
 
         def on_change(holder: Holder, differences: dict[Hashable, Any]) -> None:
+            if differences:
+                changed.add(holder)
             if self._is_own(holder):
                 lost = (key for key, new in differences.items() if self._is_lost(holder, key, new))
                 suspects.update(dict.fromkeys((holder, key) for key in lost))
 
         with self._watching(on_change, is_thorough=False):
             yield
+        self.has_changed = any(holder.parent for holder in changed)
+        self.has_changed |= versions != list(map(_version_of, tensors))
         # The call may have removed a temporary value again.
         names = [
             holder.name(key)
@@ -98,7 +106,9 @@ class ChangeWatch:
             self._census.update()
         index = self._registry.index()
         versions = list(map(_version_of, index.names))
-        gradients = [each.grad for each in index.trainable()]
+        modes = [each.training for each in index.modules]
+        trainable = index.trainable()
+        gradients = [each.grad for each in trainable]
         statistics = {each: each.clone() for norm in index.norms for each in norm.buffers()}
         known = self._census.holders.copy()  # Other objects are the read's own.
         earlier: Values = {}
@@ -115,7 +125,13 @@ class ChangeWatch:
             if _version_of(tensor) != version and tensor not in statistics
         ]
         changed += self._undo(endpoint, earlier)
-        for parameter, gradient in zip(index.trainable(), gradients):
+        for module, mode in zip(index.modules, modes):
+            if module.training != mode:
+                module.training = mode
+        for tensor in index.names:
+            if tensor.requires_grad != (tensor in trainable):
+                tensor.requires_grad_(tensor in trainable)
+        for parameter, gradient in zip(trainable, gradients):
             if parameter.grad is not gradient:
                 parameter.grad = gradient
         for tensor, before in statistics.items():

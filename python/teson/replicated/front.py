@@ -111,8 +111,8 @@ class _Server:
     def _on_end_of_job(self, error: str | None) -> bool:
         """Returns whether the job is to start again."""
         if error is None:
-            self.sequencer.forget_running_call()
-        elif not self.sequencer.blame_running_call(error):
+            self.sequencer.on_job_interruption()
+        elif not self.sequencer.on_job_failure(error):
             self.sequencer.fail(error)
             return False
         return True

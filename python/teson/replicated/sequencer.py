@@ -45,6 +45,7 @@ class Sequencer:
         self._needed = 0  # the number that the workers have last asked for
         self._seen_end = journal.end  # No worker can have run a call from this number on.
         self._running: int | None = None  # the key of the call that the workers have got
+        self._has_answered = False  # whether the running job has answered a waiting caller
         self._fatal: dict[int, str] = {}  # by key: why the job has failed within that call
         self._failure: str | None = None
 
@@ -112,6 +113,7 @@ class Sequencer:
             is_kept = key >= journal.first or (key == 0 and journal.first == 1)
             if is_kept and not journal.has(Kind.OUTCOME, key):
                 journal.add_outcome(key, request.outcome)
+            self._has_answered |= key in self._pending
             self._finish(key, answer)
         # A checkpoint can have a call whose answer never arrived.
         last = request.number - 1
@@ -164,14 +166,15 @@ class Sequencer:
         if pending := self._pending.pop(key, None):
             _settle(pending.answer, result)
 
-    def blame_running_call(self, reason: str) -> bool:
-        """The job has failed. Returns whether an unanswered call was running, which is left out.
+    def on_job_failure(self, reason: str) -> bool:
+        """Returns whether another job may get further. An unanswered running call is left out.
 
-        Each call is blamed at most once, so a job that keeps failing does not restart for ever."""
+        Each restart needs a call that was answered or left out, so restarts cannot loop."""
         with self._changed:
             key, self._running = self._running, None
+            has_answered, self._has_answered = self._has_answered, False
             if key is None or self._journal.has(Kind.OUTCOME, key):
-                return False
+                return has_answered
             if key not in self._pending:  # Its caller was an earlier program.
                 services.warn(f"call {key} is left out, since the job has failed in it: {reason}")
             if key < 0:
@@ -180,7 +183,7 @@ class Sequencer:
                 self._fatal[key] = reason
             return True
 
-    def forget_running_call(self) -> None:
+    def on_job_interruption(self) -> None:
         """The job has been stopped or killed, which is no fault of the running call."""
         with self._changed:
             self._running = None

@@ -110,7 +110,7 @@ class CallLoop:
                 step=self._committed_steps,
                 takes_call=takes_call,
                 answered=answer.key if answer else None,
-                outcome=codec.encode(answer.outcome) if answer and answer.key >= 0 else b"",
+                outcome=codec.encode(answer.outcome) if answer and answer.outcome else b"",
             )
             return self._front.exchange(request, answer)
 

@@ -8,14 +8,16 @@ from typing import Any, Callable
 
 import torch
 
-from teson.launch import Refusal
+from teson.launch import NamedObjects, Refusal
 
-from .registry import GENERATORS, load_state, state_of
-from .values import is_data, restore
-from .variables import is_user_object
+from .model_index import tensors_of
+from .registry import GENERATORS, StateRegistry, load_state, state_of
+from .values import MODEL_PARTS, is_data, restore
+from .variables import Variable, is_user_object, walk
 
 NOT_STATE = ("train_dataset", "eval_dataset", "data_collator", "_teson")
 _DEPTH_MAX = 3
+_VARIABLES_MAX = 2000
 # Objects of these types are kept under their own names, or rebuilt from the script's arguments.
 _KEPT_OTHERWISE = (
     torch.nn.Module,
@@ -62,6 +64,23 @@ def attributes_of(
             found[name] = "state", state_of(value)
         elif depth < _DEPTH_MAX and _is_helper(value):
             found[name] = "helper", attributes_of(value, is_rebuilt, depth + 1)
+    return found
+
+
+def unkept_attributes(
+    owner: object, kinds: tuple[type, ...], registry: StateRegistry
+) -> NamedObjects:
+    """Returns the attributes of these kinds, also within containers, that are not kept yet."""
+    known: set[object] = {*registry.parts(), *map(id, registry.tensors())}
+    found = {}
+    roots = [Variable(f"self.{name}", value) for name, value in vars(owner).items()]
+    for path, value, *_ in walk(roots, _VARIABLES_MAX, lambda _: False, enters_code=False):
+        if not isinstance(value, kinds):
+            continue
+        parts = tensors_of(value).values() if isinstance(value, MODEL_PARTS) else [value]
+        if not known.issuperset(map(id, parts)):
+            known.update(map(id, parts))
+            found[path] = value
     return found
 
 

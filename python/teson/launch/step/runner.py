@@ -21,6 +21,7 @@ from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness, read_only
 from teson.launch.runtime.call_site import caller, location, source_line
+from teson.launch.state.attributes import unkept_attributes
 from teson.launch.state.isolation import ItemIsolation, no_changes
 from teson.launch.state.registry import StateRegistry, UncomparedState
 from teson.launch.state.values import ValueWriter, all_from_bytes, digest, from_bytes
@@ -121,6 +122,14 @@ class StepRunner:
         for name, kept in objects.items():
             self.registry.add(name, kept, is_initial=self.workers.step == 0)
         self._is_checked = False
+
+    def keep_attributes(self, actor: object) -> None:
+        """Registers the modules, optimizers and schedulers that an actor has not kept."""
+        optim = torch.optim
+        updaters = optim.Optimizer, optim.lr_scheduler.LRScheduler, torch.amp.GradScaler
+        for kinds in ((torch.nn.Module, torch.nn.Parameter), updaters):
+            if found := unkept_attributes(actor, kinds, self.registry):
+                self.keep(found)
 
     def step(
         self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None

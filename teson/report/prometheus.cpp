@@ -86,9 +86,9 @@ Result<std::string> prometheus_text(const fs::path& run) {
     }
     replicas = job::size_of(event).value_or(replicas);
     if (event.kind == job::EventKind::failure || is_takeover(event)) {
-      const std::string cause = is_takeover(event) ? takeover_cause : event.cause;
-      ++failures[cause];
-      ++kinds[event.failure_kind.value_or(job::FailureKind::controller_lost)];
+      const auto kind = event.failure_kind.value_or(job::FailureKind::controller_lost);
+      ++failures[is_takeover(event) ? std::string(job::label_of(kind)) : event.cause];
+      ++kinds[kind];
     }
     if (event.topic) ++topics[*event.topic];
     if (event.kind == job::EventKind::evidence && !event.replica) sick.insert(event.host);

@@ -222,7 +222,8 @@ class TimelineReader {
     ++timeline_.restarts;
     timeline_.failures.push_back(
         {.replica = -1,
-         .cause = fmt::format("{}; '{}' took over", takeover_cause, event.host),
+         .cause = fmt::format("{}; '{}' took over",
+                              job::label_of(job::FailureKind::controller_lost), event.host),
          .step = event.newest_step.value_or(0),
          .at = timeline_.seconds()});
   }

@@ -53,7 +53,6 @@ struct Timeline {
 
 /// A lost controller cannot record its failure, so its successor's start stands for that.
 bool is_takeover(const job::EventRecord& event);
-inline constexpr const char* takeover_cause = "the controller was lost";
 
 Timeline make_timeline(std::vector<job::EventRecord> events);
 

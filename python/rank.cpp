@@ -37,6 +37,10 @@ TESON_EXPORT int teson_stack_file() {
   return teson::worker::python_stack_file();
 }
 
+TESON_EXPORT void teson_ask_about_servers_on(int socket) {
+  teson::worker::ask_about_servers_on(socket);
+}
+
 /// For a process that is no worker. The text lives until the next call.
 TESON_EXPORT const char* teson_main_thread_stack() {
   return (teson::python::answer() = teson::worker::main_thread_stack()).c_str();

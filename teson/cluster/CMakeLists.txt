@@ -4,3 +4,6 @@ teson_folder(cluster CONTROL PARTS control hosts launchers monitor replay resolv
 teson_unity_group(second hosts/*.cpp resolve/*.cpp takeover/*.cpp telemetry/*.cpp)
 teson_unity_group(torchrun torchrun/*.cpp)
 teson_unity_group(main hosts/folder_copies.cpp */*_test.cpp)
+if(TARGET teson_cluster_test)
+  target_compile_definitions(teson_cluster_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
+endif()

@@ -10,6 +10,8 @@ namespace teson::job {
 
 /// In a stack, it stands between the Python frames, if there are any, and the native ones.
 inline constexpr std::string_view native_frames_mark = "native:\n";
+/// It stands before the native frames if any of Python's threads waits for an HTTP response.
+inline constexpr std::string_view awaits_server_mark = "a thread waits for a server\n";
 
 /// An actor of a worker. It answers even if the step loop hangs.
 class Diagnostics {

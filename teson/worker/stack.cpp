@@ -14,8 +14,10 @@
 #include <dlfcn.h>
 #include <execinfo.h>
 #include <fmt/format.h>
+#include <poll.h>
 #include <pthread.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -37,6 +39,7 @@ std::atomic<int> margins;  // one before each stack, and one after it
 std::array<void*, 48> frames;
 std::atomic<int> frame_count;
 sighandler_t python_handler = SIG_DFL;
+std::atomic<int> servers_socket = -1;
 
 bool has_python() {
   return python_handler != SIG_DFL && python_handler != SIG_IGN;
@@ -58,7 +61,23 @@ std::string describe_frame(const void* address) {
   return fmt::format("{:.120} ({})\n", name.empty() ? "?" : name, place.filename().string());
 }
 
+// No answer comes while the main thread holds Python's lock, and then no other thread works either.
+bool awaits_server() {
+  constexpr int answer_wait_ms = 1000;
+  pollfd link{.fd = servers_socket, .events = POLLIN, .revents = 0};
+  if (link.fd < 0) return false;
+  char byte = 0;
+  while (::recv(link.fd, &byte, 1, MSG_DONTWAIT) > 0) {
+  }  // late answers
+  return ::send(link.fd, &byte, 1, MSG_DONTWAIT | MSG_NOSIGNAL) == 1 &&
+         ::poll(&link, 1, answer_wait_ms) == 1 && ::recv(link.fd, &byte, 1, 0) == 1 && byte == 1;
+}
+
 }  // namespace
+
+void ask_about_servers_on(int socket) {
+  servers_socket = socket;
+}
 
 int python_stack_file() {
   static const int file = ::memfd_create("stack", MFD_CLOEXEC);
@@ -98,6 +117,7 @@ std::string main_thread_stack() {
       text += fmt::format("{}\n", line.substr(2));
   text += job::native_frames_mark;
   if (wait.size() > 1) text += fmt::format("kernel: {}\n", wait);  // A running thread has "0".
+  if (awaits_server()) text += job::awaits_server_mark;
   for (int index = frames_of_signal; index < frame_count; ++index) {
     // A caller's address is that of the instruction after its call.
     const std::string line =

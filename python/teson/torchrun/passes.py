@@ -11,13 +11,11 @@ import os
 import sys
 import threading
 import time
-import traceback
 from dataclasses import dataclass, field
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Callable
 
 from teson.common.dependency import Original
-from teson.torchrun import messages, patches, sampling
+from teson.torchrun import deadlock, messages, patches, sampling
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Stuck
 
@@ -31,13 +29,6 @@ _LOSSES_MAX = 1024
 _SKIPPED_STEPS_MAX = 20
 _STUCK_SECONDS = 2
 _STEADY_UPDATES = 64
-_MODULES_OF_PASSES = {"torch.nn.modules.module", "torch.autograd", "torch.optim.optimizer"}
-_TRAINERS_PASS = ("transformers.trainer", "training_step")  # The batch is loaded before this call.
-# A thread in one of these modules waits for data from another thread or process.
-_MODULES_OF_FETCHES = {"queue", "concurrent.futures._base", "multiprocessing.pool", "fsspec.asyn"}
-_JOIN = ("threading", "join")  # A joining thread is not stuck, since the other thread may work.
-# A thread in one of these modules waits for a server, as when a prefetcher reads from a bucket.
-_MODULES_OF_REQUESTS = {"http.client", "httpcore._sync.http11", "httpcore2._sync.http11"}
 
 
 def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
@@ -49,21 +40,6 @@ def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
             link.guarded(function, *arguments)
 
     return torch._disable_dynamo(observe) if hasattr(torch, "_disable_dynamo") else observe
-
-
-def _callers(*innermost: FrameType) -> set[tuple[object, str]]:
-    """Returns the modules and names of the functions on these stacks."""
-    frames = (frame for each in innermost for frame, _ in traceback.walk_stack(each))
-    return {(each.f_globals.get("__name__"), each.f_code.co_name) for each in frames}
-
-
-def _awaits_data() -> bool:
-    """Whether any thread waits for a server, or the main thread for another thread or process."""
-    frames = sys._current_frames()
-    if any(module in _MODULES_OF_REQUESTS for module, _ in _callers(*frames.values())):
-        return True
-    callers = _callers(frames[threading.main_thread().ident or 0])
-    return _JOIN in callers or any(module in _MODULES_OF_FETCHES for module, _ in callers)
 
 
 def is_capturing() -> bool:
@@ -109,7 +85,7 @@ class Passes:
         self._progress_at = 0.0
         self._functions: object = None  # the functions that the training threads were in then
         link.find_stuck = self._find_stuck
-        link.awaits_data = _awaits_data
+        link.awaits_data = deadlock.awaits_data
 
     def install(self) -> None:
         import torch
@@ -172,7 +148,7 @@ class Passes:
         if progress != self._progress or not is_in_step:
             self._progress = progress
             self._progress_at = time.monotonic()
-        if time.monotonic() < self._progress_at + _STUCK_SECONDS or _awaits_data():
+        if time.monotonic() < self._progress_at + _STUCK_SECONDS or deadlock.awaits_data():
             return Stuck.NO
         frames = sys._current_frames()
         # On an accelerator, autograd runs on threads that Python has not started.
@@ -183,11 +159,8 @@ class Passes:
         if functions != self._functions:
             self._functions = functions
             return Stuck.NO
-        callers = _callers(frames[threading.main_thread().ident or 0])
-        modules = {module for module, _ in callers}
         is_update_due = seen.backward_passes == self._passes_per_update > 0
-        is_in_pass = modules & _MODULES_OF_PASSES or _TRAINERS_PASS in callers
-        return Stuck.IN_PASS if is_update_due or is_in_pass else Stuck.IN_STEP
+        return Stuck.IN_PASS if is_update_due or deadlock.is_in_pass() else Stuck.IN_STEP
 
     def _expects_further_call(self) -> bool:
         is_only_call = self.seen.calls == self._calls_per_update == 1

@@ -51,6 +51,10 @@ PROCESS_GROUPS = STEPS._replace(
     names={"torch.distributed.distributed_c10d": "_update_default_pg= _get_default_store"},
     purpose="Learns which process is which rank.",
 )
+STORE = STEPS._replace(
+    names={"torch.distributed.rendezvous": "_create_c10d_store="},
+    purpose="Gives a script that names a port of its own a store at that port.",
+)
 TRAINER = Dependency(
     "transformers",
     "4.46 to 5.27",
@@ -133,8 +137,8 @@ ACCELERATE = Dependency(
     "accelerate",
     "1.11 to 1.16",
     {
-        "accelerate.commands.launch": "simple_launcher= prepare_deepspeed_cmd_env= tpu_launcher= "
-        "tpu_pod_launcher= sagemaker_launcher=",
+        "accelerate.commands.launch": "simple_launcher= prepare_deepspeed_cmd_env= "
+        "prepare_multi_gpu_env= tpu_launcher= tpu_pod_launcher= sagemaker_launcher=",
         "torch.distributed.run": "run=",
     },
     purpose="`teson accelerate launch` takes over just before Accelerate would start the ranks.",
@@ -151,6 +155,7 @@ PYTHON = Dependency(
     {
         "sys": "excepthook= _getframe _current_frames",
         "threading": "_DummyThread",
+        "_thread": "start_new_thread",
         "argparse:ArgumentParser": "parse_args= _get_option_tuples=",
     },
     purpose="Shows only the first cause's traceback. Adds our options to another launcher's.",

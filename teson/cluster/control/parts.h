@@ -2,7 +2,7 @@
 
 #include "teson/cluster/control/migration.h"
 #include "teson/cluster/control/restarter.h"
-#include "teson/cluster/control/stalls.h"
+#include "teson/cluster/control/stalled_replicas.h"
 
 namespace teson::cluster {
 
@@ -19,7 +19,7 @@ struct Parts {
   SuspectChecks suspects{context, groups, cordon};
   Restarter restarter{context, groups, cordon, stops, audits, resizer, supply, suspects};
   Migration migration{context, groups, cordon, stops, audits, supply};
-  Stalls stalls{context, groups, stops};
+  StalledReplicas stalls{context, groups, stops};
 
   /// Returns whether a part has dealt with the event.
   bool on_quorum_event(const quorum::Event& event) {

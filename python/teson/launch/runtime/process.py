@@ -23,6 +23,7 @@ from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
 from teson.program import LIBRARY
 from teson.replay import replayed_step
+from teson.torchrun.deadlock import answer_about_servers
 
 from . import native
 from .appends import Appends
@@ -42,6 +43,7 @@ class Process:
     def __init__(self) -> None:
         self.library = ctypes.CDLL(str(LIBRARY))
         serve_stacks(self.library)
+        answer_about_servers(self.library)
         native.declare(self.library)
         self.settings: dict[str, Any] = {}
         self.shard = 0

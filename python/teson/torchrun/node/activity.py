@@ -7,11 +7,15 @@ import enum
 import os
 import re
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from teson.torchrun.messages import Stuck
+
 # Trackers and heartbeats do a little work even in a deadlocked process, so work is averaged.
 _WINDOW_SECONDS = 10
+_REST_SECONDS = 5
 _BUSY_CORES = 0.05
 _BUSY_BYTES_PER_SECOND = 100e3
 
@@ -22,6 +26,17 @@ class Doing(enum.Enum):
     WORK = enum.auto()  # The process computes, or waits for storage or data.
     SLEEP = enum.auto()  # The process waits for a timer.
     NOTHING = enum.auto()  # The process waits for a lock or a collective, or is stopped.
+
+    @classmethod
+    def of_wait(cls, kernel_function: str) -> Doing:
+        """Returns what a thread does that waits in this function of the kernel."""
+        if "futex" in kernel_function:
+            return cls.NOTHING
+        return cls.SLEEP if "nanosleep" in kernel_function else cls.WORK
+
+    def confirms(self, stuck: Stuck) -> bool:
+        """Between two passes, a sleep may be the backoff of a read that is tried again."""
+        return self == Doing.NOTHING or (self == Doing.SLEEP and stuck == Stuck.IN_PASS)
 
 
 class _Usage(NamedTuple):
@@ -36,23 +51,23 @@ def _status_of(task: Path) -> list[str]:
     return (task / "stat").read_text(errors="replace").rpartition(")")[2].split()
 
 
-def _family_of(pid: int) -> list[int]:
-    """Returns the process and its descendants, such as data loaders and compilers."""
+def _family_of(pids: Iterable[int]) -> list[int]:
+    """Returns the processes and their descendants, such as data loaders and compilers."""
     children: dict[int, list[int]] = {}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             children.setdefault(int(_status_of(process)[1]), []).append(int(process.name))
-    family = [pid]
+    family = list(pids)
     for member in family:
         family += children.pop(member, [])
     return family
 
 
-def _measure(pid: int) -> _Usage:
+def _measure(*pids: int) -> _Usage:
     ticks = 0
     transferred = 0
     in_storage = set()
-    for member in _family_of(pid):
+    for member in _family_of(pids):
         process = Path(f"/proc/{member}")
         with contextlib.suppress(OSError):
             ticks += sum(map(int, _status_of(process)[11:15]))
@@ -62,6 +77,33 @@ def _measure(pid: int) -> _Usage:
                     in_storage.add(thread)
             transferred += sum(map(int, re.findall(r"char: (\d+)", (process / "io").read_text())))
     return _Usage(time.monotonic(), ticks / os.sysconf("SC_CLK_TCK"), transferred, in_storage)
+
+
+def _has_worked(before: _Usage, now: _Usage, spins: bool = False) -> bool:
+    seconds = now.time - before.time
+    return (
+        (now.cpu_seconds - before.cpu_seconds > _BUSY_CORES * seconds and not spins)
+        or now.bytes - before.bytes > _BUSY_BYTES_PER_SECOND * seconds
+        or bool(now.threads_in_storage & before.threads_in_storage)
+    )
+
+
+class Rest:
+    """Tells whether a node's processes do no work before their first step, whatever they await."""
+
+    def __init__(self) -> None:
+        self.is_resting = False
+        self._last: _Usage | None = None
+
+    def has_changed(self, pids: list[int]) -> bool:
+        """Updates `is_resting` every few seconds."""
+        before = self._last = self._last or _measure(*pids)
+        if time.monotonic() < before.time + _REST_SECONDS:
+            return False
+        now = self._last = _measure(*pids)
+        was_resting = self.is_resting
+        self.is_resting = not _has_worked(before, now)
+        return self.is_resting != was_resting
 
 
 class Activity:
@@ -87,19 +129,12 @@ class Activity:
             kernel_function = (process / "wchan").read_text()  # of the main thread
         except OSError:
             return Doing.WORK
-        if (spins or "futex" in kernel_function) and not self._others_work(spins):
-            return Doing.NOTHING
-        if "nanosleep" in kernel_function and not self._others_work():
-            return Doing.SLEEP
-        return Doing.WORK
+        doing = Doing.NOTHING if spins else Doing.of_wait(kernel_function)
+        return Doing.WORK if doing == Doing.WORK or self._others_work(spins) else doing
 
     def _others_work(self, spins: bool = False) -> bool:
         before = self._last = self._last or _measure(self._pid)
-        if (seconds := time.monotonic() - before.time) >= self._window_seconds:
-            now = self._last = _measure(self._pid)
-            self._has_worked = (
-                (now.cpu_seconds - before.cpu_seconds > _BUSY_CORES * seconds and not spins)
-                or now.bytes - before.bytes > _BUSY_BYTES_PER_SECOND * seconds
-                or bool(now.threads_in_storage & before.threads_in_storage)
-            )
+        if time.monotonic() >= before.time + self._window_seconds:
+            self._last = _measure(self._pid)
+            self._has_worked = _has_worked(before, self._last, spins)
         return self._has_worked

@@ -91,7 +91,7 @@ class Translation:
             self._run(["--rank-variables=none", *_kind_of(settled)], script, environment)
 
         def prepare_deepspeed(settled: argparse.Namespace) -> Any:
-            command, environment = plain_deepspeed(settled)
+            command, environment = prepare_ranks(plain_deepspeed, settled)
             if command:  # Without a command, Accelerate goes through torchrun.
                 os.environ.update(environment)
                 lines = convert_dict_to_env_variables(environment)
@@ -99,11 +99,16 @@ class Translation:
                 self.deepspeed(command[1:])
             return command, environment
 
+        def prepare_ranks(plain: Original, settled: argparse.Namespace) -> Any:
+            settled.machine_rank = settled.machine_rank or 0  # Only one command may be given.
+            return plain(settled)
+
         def elsewhere(*_: object) -> NoReturn:
             _refuse("accelerate's launchers for TPUs and SageMaker are not supported")
 
         ACCELERATE.replace(f"{launch.__name__}:simple_launcher", one_process)
         ACCELERATE.replace(f"{launch.__name__}:prepare_deepspeed_cmd_env", prepare_deepspeed)
+        ACCELERATE.wrap(f"{launch.__name__}:prepare_multi_gpu_env")(prepare_ranks)
         for name in ("tpu_launcher", "tpu_pod_launcher", "sagemaker_launcher"):
             with contextlib.suppress(MissingName):
                 ACCELERATE.replace(f"{launch.__name__}:{name}", elsewhere)
@@ -149,6 +154,12 @@ class Translation:
         return arguments
 
     def _torchrun(self, arguments: argparse.Namespace) -> NoReturn:
+        # Accelerate makes "None" of a missing --main_process_ip. Tesón then finds the hosts itself.
+        if arguments.master_addr == "None" or arguments.rdzv_endpoint.startswith("None:"):
+            if arguments.node_rank:
+                _refuse("--machine_rank needs --main_process_ip, the address of machine 0")
+            arguments.master_addr = arguments.master_port = None
+            arguments.rdzv_endpoint = arguments.node_rank = None
         options = []
         for name, value in vars(arguments).items():
             option = "--" + name.replace("_", "-")

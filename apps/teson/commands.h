@@ -92,11 +92,20 @@ Result<void> normalize_torchrun_words(const CLI::App& app, std::vector<std::stri
 /// What --give-up ends with: like no other failure.
 inline constexpr int nobody_came = 3;
 
+/// What an agent needs to serve one job of `teson torchrun`.
+struct TorchrunService {
+  /// Names the run's folder, and the right one at the latest when the controller listens.
+  std::function<std::filesystem::path()> find_folder{};
+  /// Called every second until a controller has shown itself. True ends the agent with
+  /// `stopped_waiting`.
+  std::function<bool()> stops_waiting{};
+  std::function<void()> on_first_controller{};
+};
+inline constexpr int stopped_waiting = -1;
+
 /// Runs a host agent for the `teson torchrun` at this address, and returns its job's exit status.
-/// The secret is TESON_JOB_SECRET, or else that of the run's folder. `find_folder` names the
-/// right one at the latest when the controller listens.
-int serve_torchrun_job(const std::string& address,
-                       const std::function<std::filesystem::path()>& find_folder);
+/// The secret is TESON_JOB_SECRET, or else that of the run's folder.
+int serve_torchrun_job(const std::string& address, const TorchrunService& service);
 
 /// Writes a page for the browser, and says where it is.
 Result<void> write_page(const std::filesystem::path& path, const std::string& page);

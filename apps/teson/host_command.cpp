@@ -55,7 +55,7 @@ struct HostArguments {
   std::optional<std::uint64_t> rank;  // in the allocation whose folder is `join`
   std::string name;
   // Set if it serves one job of `teson torchrun`, and ends with it.
-  std::function<std::filesystem::path()> find_job_dir;
+  TorchrunService torchrun;
 };
 
 struct Owner {
@@ -101,9 +101,9 @@ Result<Owner> find_owner(const std::string& join) {
 
 Result<Owner> find_owner(const HostArguments& arguments, const job::RunPaths& paths,
                          bool is_taken_over) {
-  if (arguments.find_job_dir && is_taken_over) return find_owner(paths.dir.string());
+  if (arguments.torchrun.find_folder && is_taken_over) return find_owner(paths.dir.string());
   TESON_TRY(Owner owner, find_owner(arguments.join));
-  if (!arguments.find_job_dir || !owner.secret.empty()) return owner;
+  if (!arguments.torchrun.find_folder || !owner.secret.empty()) return owner;
   const auto secret = job::read_secret(paths.secret());
   if (secret) return Owner{owner.address, *secret};
   return fail(ErrorKind::failed,
@@ -167,7 +167,8 @@ bool input_has_ended() {
 class Deputy {
  public:
   explicit Deputy(const HostArguments& arguments)
-      : find_dir_(arguments.find_job_dir),
+      : service_(arguments.torchrun),
+        find_dir_(arguments.torchrun.find_folder),
         paths_{find_dir_ ? find_dir_().string() : arguments.join} {}
 
   const job::RunPaths& paths() const { return paths_; }
@@ -178,7 +179,7 @@ class Deputy {
       paths_.dir = dir;
       lease_ = cluster::LeaseWatch(paths_);
     }
-    if (!owner.empty()) find_dir_ = {};
+    if (!owner.empty() && std::exchange(find_dir_, {})) service_.on_first_controller();
     if (!owner.empty() && address_.empty())
       address_ = cluster::successor_address(owner).value_or("");
     if (!owner.empty()) may_claim_until_ = now() + cluster::LeaseWatch::claim_window;
@@ -191,6 +192,8 @@ class Deputy {
   }
   bool knows_successor() const { return lease_.has_seen_holder() && lease_.is_of_successor(); }
   bool awaits_successor() const { return knows_successor() && lease_.is_held(); }
+  // A controller that holds the lease has come, even if this agent cannot reach it.
+  bool stops_waiting() const { return find_dir_ && !lease_.is_held() && service_.stops_waiting(); }
 
   // It returns only if the lease is not to be had, or with an error.
   Result<void> try_takeover(std::unique_ptr<actor::HostServer>& server) {
@@ -208,6 +211,7 @@ class Deputy {
   }
 
  private:
+  const TorchrunService& service_;
   std::function<std::filesystem::path()> find_dir_;  // until it has met its controller
   job::RunPaths paths_;
   cluster::LeaseWatch lease_{paths_};
@@ -217,7 +221,7 @@ class Deputy {
 
 // A launcher of `teson torchrun` has no such option.
 const char* advice_on_giving_up(const HostArguments& arguments) {
-  return arguments.find_job_dir ? "; check the controller's node" : " (--give-up)";
+  return arguments.torchrun.find_folder ? "; check the controller's node" : " (--give-up)";
 }
 
 // What ends this agent. Of those that a run has started it is the run alone. SIGUSR1 and SIGUSR2
@@ -332,12 +336,14 @@ int run_host(const HostArguments& arguments) {
     if (is_started_by_run && input_has_ended()) return ExitStatus::done;
     const bool has_owner = server && server->has_owner();
     if (!given) deputy.look(has_owner ? served.address : "");
+    if (deputy.stops_waiting()) return stopped_waiting;
     if (has_owner || deputy.awaits_successor()) owner_seen = now();
     if (!has_owner && !flags.leaves && flags.job_status < 0) {
       if (const auto tried = deputy.try_takeover(server); !tried) return report(tried.error());
     }
-    if (arguments.find_job_dir && flags.job_status >= 0 && !has_owner) return flags.job_status;
-    if (arguments.find_job_dir && has_owner) give_up_s = job_lost_s;
+    if (arguments.torchrun.find_folder && flags.job_status >= 0 && !has_owner)
+      return flags.job_status;
+    if (arguments.torchrun.find_folder && has_owner) give_up_s = job_lost_s;
     if (give_up_s > 0 && now() > owner_seen + std::chrono::seconds(give_up_s)) {
       report({ErrorKind::timed_out, fmt::format("nobody to serve for {} s{}", give_up_s,
                                                 advice_on_giving_up(arguments))});
@@ -353,10 +359,8 @@ int run_host(const HostArguments& arguments) {
 
 }  // namespace
 
-int serve_torchrun_job(const std::string& address,
-                       const std::function<std::filesystem::path()>& find_folder) {
-  return run_host(
-      HostArguments{.join = address, .give_up_s = job_join_s, .find_job_dir = find_folder});
+int serve_torchrun_job(const std::string& address, const TorchrunService& service) {
+  return run_host(HostArguments{.join = address, .give_up_s = job_join_s, .torchrun = service});
 }
 
 void add_host(Commands& commands) {

@@ -24,6 +24,8 @@
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/rendezvous.h"
 #include "teson/cluster/torchrun/stream_lender.h"
+#include "teson/cluster/torchrun/waiting_room.h"
+#include "teson/console/output.h"
 #include "teson/data/installed_python.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/summary.h"
@@ -178,6 +180,50 @@ bool is_taken_over(const job::RunPaths& paths) {
   return lease.has_seen_holder();
 }
 
+// Serves the job's controller, and returns the job's exit status. Returns nullopt if this launcher
+// is to be the controller itself. `named_dir` is empty for the default folder.
+std::optional<int> serve_controller(const job::Config& config,
+                                    const cluster::SessionOptions& session,
+                                    const torchrun::Rendezvous& rendezvous,
+                                    const torchrun::DefaultFolder& folder,
+                                    const std::filesystem::path& named_dir) {
+  const bool is_named = !named_dir.empty();
+  const auto find_folder = [&] { return is_named ? named_dir : folder.of_controller(); };
+  const auto has_successor = [&] {
+    return (is_named || folder.has_had_controller()) && is_taken_over({find_folder()});
+  };
+  // Spares may come after the job has completed.
+  const auto is_completed = [](const std::filesystem::path& dir) {
+    const auto summary = job::read_summary(job::RunPaths{dir}.summary());
+    return summary && summary->status == "completed";
+  };
+  const int nodes_min = session.hosts.count_min;
+  torchrun::WaitingRoom room(is_named ? named_dir / "waiting" : folder.waiting_room(),
+                             nodes_min > 0 ? nodes_min : config.cluster.workers());
+  while (rendezvous.is_controller) {
+    // The room comes first, since it is removed once a successor holds the lease.
+    const bool is_admitted = session.dry_run || room.admits_first_node();
+    if (has_successor()) break;
+    if (is_admitted) return std::nullopt;
+    sleep_for(std::chrono::seconds(1));
+  }
+  if (session.dry_run) return ExitStatus::done;
+
+  Instant hint_at = now() + torchrun::WaitingRoom::patience;
+  const bool may_begin = !is_completed(is_named ? named_dir : folder.first());
+  const auto stops_waiting = [&] {
+    if (now() >= hint_at) {
+      hint_at = Instant::max();
+      console::tell_message(torchrun::describe_wait(config, rendezvous), "warning");
+    }
+    return may_begin && room.wait();
+  };
+  const int status = serve_torchrun_job(rendezvous.address.to_string(),
+                                        {find_folder, stops_waiting, [&] { room.close(); }});
+  if (status == stopped_waiting) return std::nullopt;
+  return status == nobody_came && is_completed(find_folder()) ? ExitStatus::done : status;
+}
+
 Result<int> run_job(TorchrunArguments& arguments) {
   TESON_TRY(job::Config config, torchrun_job(arguments));
   cluster::SessionOptions& session = arguments.session;
@@ -194,18 +240,15 @@ Result<int> run_job(TorchrunArguments& arguments) {
   const bool is_named = !config.run.dir.empty() || session.pods ||
                         std::ranges::any_of(arguments.overrides, sets_name);
   torchrun::DefaultFolder folder(config.run.name, rendezvous ? rendezvous->endpoint : "");
-  const auto find_folder = [&] { return is_named ? job::run_dir(config) : folder.of_controller(); };
-  const bool may_have_successor = is_named || folder.has_had_controller();
-  if (rendezvous &&
-      (!rendezvous->is_controller || (may_have_successor && is_taken_over({find_folder()})))) {
-    if (session.dry_run) return ExitStatus::done;
-    const int status = serve_torchrun_job(rendezvous->address.to_string(), find_folder);
-    // A spare may come after the job has completed.
-    const auto summary = job::read_summary(job::RunPaths{find_folder()}.summary());
-    const bool is_late = status == nobody_came && summary && summary->status == "completed";
-    return is_late ? ExitStatus::done : status;
-  }
   if (rendezvous) {
+    const auto named_dir = is_named ? job::run_dir(config) : std::filesystem::path();
+    if (const auto status = serve_controller(config, session, *rendezvous, folder, named_dir))
+      return *status;
+    if (!rendezvous->is_controller) {
+      console::tell_message("node 0 has not come, so this node begins the run", "warning");
+      TESON_TRY(rendezvous->address, torchrun::stand_in_address(rendezvous->address));
+      hosts.replaces_first_node = true;
+    }
     hosts.listen = rendezvous->address.to_string();
     hosts.count = config.cluster.workers();
     hosts.has_local_agent = true;

@@ -92,7 +92,8 @@ Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, R
         "scontrol does not run here, so with --no-kill, the SLURM job would outlast "
         "the run if its batch host failed. Mount SLURM's commands, or leave out --no-kill");
   const std::string command = successor_command(job.config, options, hosts.count);
-  TESON_TRY(const auto file, Lease::create(job.folder->paths(), command));
+  TESON_TRY(const auto file,
+            Lease::create(job.folder->paths(), command, hosts.replaces_first_node));
   lease.emplace(file);
   return {};
 }

@@ -36,10 +36,10 @@ bool is_previous(const fs::path& path) {
 }
 
 /// The names that stay in the folder when a run starts anew. python/teson/records.py writes the new
-/// run's corpus before it starts.
+/// run's corpus before it starts, and the launchers of `teson torchrun` may have been waiting.
 bool stays(const RunPaths& paths, const fs::path& entry) {
   return entry == paths.lock() || is_previous(entry) || name_of(entry) == "dataset_records" ||
-         name_of(entry) == downloads_folder;
+         name_of(entry) == downloads_folder || name_of(entry) == "waiting";
 }
 
 Result<std::vector<fs::path>> entries_of(const fs::path& dir) {

@@ -243,7 +243,14 @@ Result<void> Controller::start_workers() {
     if (!joined && hosts_notice_.failed("", now())) {
       const char* remedy = supervisor_ ? "--nnodes MIN:MAX" : "--min-nodes";
       if (supervisor_ && torchrun::uses_torchft(run_.config)) remedy = "a smaller --replicas";
-      run_.journal.warning("{}. To begin with fewer, give {}", joined.error().message, remedy);
+      const HostsWanted& wanted = run_.hosts;
+      const bool is_node_0 =
+          wanted.has_local_agent && !wanted.is_takeover && !wanted.replaces_first_node;
+      const char* const hint = is_node_0 ? ". This launcher is node 0; if another one prints this "
+                                           "too, check its --node-rank and its endpoint"
+                                         : "";
+      run_.journal.warning("{}. To begin with fewer, give {}{}", joined.error().message, remedy,
+                           hint);
     }
     if (!joined) return {};
     hosts = std::move(*joined);

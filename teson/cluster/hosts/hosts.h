@@ -58,6 +58,7 @@ struct HostsWanted {
   bool has_local_agent = false;        ///< this machine is one of those that join at `listen`
   std::vector<std::string> variables;  ///< for the workers, as after --env
   bool is_takeover = false;            ///< their agents have served a controller that was lost
+  bool replaces_first_node = false;    ///< their agents have waited for one that never came
   DeepCheck deep_check;
 
   /// Whether the agents are started in the SLURM job that this process belongs to.

@@ -37,10 +37,12 @@ void Lease::revoke(const job::RunPaths& paths) {
     fs::remove(file, code);
 }
 
-Result<fs::path> Lease::create(const job::RunPaths& paths, const std::string& text) {
+Result<fs::path> Lease::create(const job::RunPaths& paths, const std::string& text,
+                               bool is_successor) {
   const fs::path folder = paths.dir / lease_folder;
   ::mkdir(folder.c_str(), 0700);  // the text may hold the values of --env
-  const fs::path file = folder / fmt::format("{:016x}", entropy64());
+  const fs::path file =
+      folder / fmt::format("{}{:016x}", is_successor ? successor_prefix : "", entropy64());
   TESON_TRY_VOID(write_file_atomic(file, text));
   return file;
 }

@@ -22,8 +22,10 @@ class Lease {
  public:
   /// For whoever has just got the run's lock: nobody may take over from an earlier holder now.
   static void revoke(const job::RunPaths& paths);
-  /// `text` is for a successor to read.
-  static Result<std::filesystem::path> create(const job::RunPaths& paths, const std::string& text);
+  /// `text` is for a successor to read. `is_successor`: the holder is not where the agents expect
+  /// their controller, so they must go by the run's folder.
+  static Result<std::filesystem::path> create(const job::RunPaths& paths, const std::string& text,
+                                              bool is_successor = false);
 
   /// `file` comes from `create` or from LeaseWatch::claim.
   explicit Lease(std::filesystem::path file);

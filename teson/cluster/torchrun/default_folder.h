@@ -25,6 +25,8 @@ class DefaultFolder {
   std::filesystem::path of_controller() const;
   /// Whether any controller has claimed a folder for the endpoint.
   bool has_had_controller() const;
+  /// The folder of the endpoint's WaitingRoom.
+  std::filesystem::path waiting_room() const { return pointer_.string() + "-waiting"; }
 
  private:
   const std::string name_;

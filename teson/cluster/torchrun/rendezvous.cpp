@@ -89,6 +89,25 @@ Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config) {
   return Rendezvous{own, name, true, std::move(claim)};
 }
 
+std::string describe_wait(const job::Config& config, const Rendezvous& rendezvous) {
+  const bool is_by_rank =
+      option(config, "rdzv-backend") == "static" && !option(config, "node-rank").empty();
+  return fmt::format(
+      "this node still waits for node 0 at {}. {}. If enough other nodes wait and share the run "
+      "folder, one of them begins the run",
+      rendezvous.address.to_string(),
+      is_by_rank ? "Check that a launcher with --node-rank 0 runs there"
+                 : "Check that one launcher's host has that address on an interface of its own");
+}
+
+// The name of a pod that has never started has no address.
+Result<net::Address> stand_in_address(const net::Address& endpoint) {
+  auto own = net::own_host_towards(endpoint).and_then(
+      [](const std::string& host) { return net::Address::tcp(host, 0); });
+  if (own && own->is_loopback() == endpoint.is_loopback()) return own;
+  return listen_address({});
+}
+
 void export_to_node(const job::Config& config) {
   nlohmann::ordered_json own{{"command", config.script.command}};
   for (const char* const name :

@@ -22,6 +22,12 @@ struct Rendezvous {
 /// rendezvous.
 Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config);
 
+/// Says whom this launcher has waited for in vain, and what to check.
+std::string describe_wait(const job::Config& config, const Rendezvous& rendezvous);
+
+/// Where this launcher listens if it becomes the controller in the place of the endpoint's host.
+Result<net::Address> stand_in_address(const net::Address& endpoint);
+
 /// Sets TESON_LAUNCHER to this launcher's own command and options, which may differ from the
 /// controller's. Its node inherits the variable (python/teson/torchrun/node/launcher.py).
 void export_to_node(const job::Config& config);

@@ -12,7 +12,7 @@ COMMENT_COLUMNS_MAX = 100
 FUNCTION_LINES_MAX, TEST_LINES_MAX = 70, 100
 CLASS_FIELDS_MAX, CLASS_LINES_MAX = 30, 1000
 # Classes that are older than these bounds. They may shrink, but not grow.
-MORE_FIELDS = {"ChannelState": 52, "JobScenario": 43, "RemoteProc": 31}
+MORE_FIELDS = {"ChannelState": 52, "JobScenario": 45, "LighthouseState": 38, "RemoteProc": 32}
 MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
 FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder", "lighthouse"]
 
@@ -28,6 +28,7 @@ HEAD = re.compile(r"^( {0,4})(?! )(?!namespace\b|class\b|struct\b|enum\b|union\b
                   r"|extern \"C\" \{|#|//|/\*|:|,|case\b|default\b|public:|private:|protected:)(?=.*\().*")
 
 CLASS = re.compile(r"^( *)(?:class|struct) ([\w:]+)[^;{()]*\{$(.*?)^\1\};", re.M | re.S)
+NO_FIELD = re.compile(r"\(|\b(using|static|struct|class|enum|operator)\b")
 METHOD = re.compile(r"^(?:\w[^\n(=]*[ *&])?(\w+)::~?\w+\(", re.M)
 
 
@@ -58,12 +59,27 @@ def long_functions(path, lines):
         start += 1
 
 
-def fields_of(body):
-    """Data members end in an underscore. Those of plain structs do not, so they are not counted."""
+def without_blocks(body):
+    """Drops comments, literals and all that stands in braces."""
     body, removed = re.sub(r'//.*|"(?:\\.|[^"\\\n])*"|\'\\?.\'', "", body), 1
     while removed:
-        body, removed = re.subn(r"\{[^{}]*\}", " ", body)
-    return set(re.findall(r"\b[a-z]\w*_\b", body))
+        body, removed = re.subn(r"(\) *(?:const)?(?: override)? *)?\{[^{}]*\}", lambda found: ");" if found[1] else " ", body)
+    return body
+
+
+def count_struct_fields(body):
+    declarations = (re.sub(r"<.*>|=.*", "", each, flags=re.S) for each in without_blocks(body).split(";"))
+    return sum(each.count(",") + 1 for each in declarations if re.search(r"\w[ &*]+\w", each) and not NO_FIELD.search(each))
+
+
+def count_fields(body):
+    """Data members end in an underscore. A member whose type is a struct of the class's own counts as that struct's fields."""
+    flat = without_blocks(body)
+    count = len(set(re.findall(r"\b[a-z]\w*_\b", flat)))
+    for found in CLASS.finditer(body):
+        if found[0].lstrip().startswith("struct") and re.search(rf"^ *(std::optional<)?{found[2]}>? \w+_\b", flat, re.M):
+            count += count_struct_fields(found[3]) - 1
+    return count
 
 
 def classes_in(text):
@@ -80,7 +96,7 @@ def large_classes(paths):
     for path, text in texts.items():
         for name, body in classes_in(text):
             where = f"{path.relative_to(ROOT)}: {name} has"
-            if (fields := len(fields_of(body))) > MORE_FIELDS.get(name, CLASS_FIELDS_MAX):
+            if (fields := count_fields(body)) > MORE_FIELDS.get(name, CLASS_FIELDS_MAX):
                 yield f"{where} {fields} fields, at most {CLASS_FIELDS_MAX}"
             own = {path} | {other for other, names in owners.items()
                             if name in names and other.parent == path.parent}

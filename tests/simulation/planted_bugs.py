@@ -153,8 +153,8 @@ TORCHRUN_BUGS = {
     "torchrun: the first rank that reports is blamed": [
         ("teson/cluster/torchrun/failures.cpp", "std::ranges::find_if_not(failures, is_victim)", "failures.begin()")],
     "torchrun: a rank is blamed before a lost host is noticed": [
-        ("teson/cluster/torchrun/group_supervisor.cpp", "++attempt_.nodes_ended == parts_.groups.shards()",
-         "++attempt_.nodes_ended == parts_.groups.shards() - !attempt_.failures.empty()")],
+        ("teson/cluster/torchrun/group_supervisor.cpp", "attempt_.teardown.on_node_ended() == parts_.groups.shards()",
+         "attempt_.teardown.on_node_ended() == parts_.groups.shards() - attempt_.teardown.has_failed()")],
     "torchrun: the ranks that wait are the suspects": [
         ("teson/cluster/torchrun/stalls.cpp", "lags && !leads", "leads && !lags")],
     "torchrun: a checkpoint is complete with its first file": [

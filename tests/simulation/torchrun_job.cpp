@@ -124,9 +124,12 @@ class TorchrunJob::Node {
     }
     if (kind == "poll" && is_stopped_) report("blocked", {});
     if (kind != "poll" || is_stopped_) return;
+    if (message.value("is_starting", false))
+      send({{"kind", "resting"}, {"is_resting", attempt_->hangs_at_start}});
     const std::int64_t issued = attempt_->issued[rank_];
-    report("collectives",
-           {{"total", issued}, {"issued", {{"world", issued}}}, {"stuck", is_evaluating_ ? 0 : 2}});
+    report("collectives", {{"total", issued},
+                           {"issued", {{"world", issued}}},
+                           {"stuck", is_evaluating_ || attempt_->hangs_at_start ? 0 : 2}});
   }
 
   // Each node's port is its host. The first of a pair is not told its partner, who fails for both.
@@ -145,6 +148,7 @@ class TorchrunJob::Node {
   void start(const nlohmann::json& message) {
     rank_ = message["first_rank"];
     job_.started_at_ = now();
+    send({{"kind", "hooked"}});
     report("joined", {{"world_size", message["world_size"]}});
     report("stage_began", {});
     const auto [attempt, is_new] = job_.attempts_.try_emplace(inbox_.order->instance);
@@ -160,7 +164,7 @@ class TorchrunJob::Node {
       report("snapshot_offered", {{"folder", "snapshots"}, {"obstacle", ""}, {"next_stall", 0.0}});
     }
     if (job_.starts_over_) job_.has_started_over_ |= std::exchange(base_, 0) > 0;
-    busy_until_ = now() + 2s;
+    busy_until_ = attempt_->hangs_at_start ? Instant::max() : now() + 2s;
   }
 
   void load_snapshot(const std::string& path) {
@@ -305,7 +309,8 @@ TorchrunJob::TorchrunJob(sim::Scheduler& scheduler, std::uint64_t seed,
       nodes_min_(!is_timed_ && nodes_ > 2 && random_.below(2) == 0 ? 2 : 0),
       spares_(static_cast<int>(random_.below(2))),
       starts_over_(!is_timed_ && random_.below(8) == 0),
-      takes_snapshots_(!is_timed_ && !starts_over_ && nodes_min_ == 0 && seed % 2 == 1) {}
+      takes_snapshots_(!is_timed_ && !starts_over_ && nodes_min_ == 0 && seed % 2 == 1),
+      hangs_at_start_(!is_timed_ && nodes_min_ == 0 && seed % 7 == 4) {}
 
 // A strike follows a new step, and keeps clear of the planned restarts that follow a checkpoint.
 TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
@@ -315,6 +320,11 @@ TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
     return {.issued = std::vector<std::int64_t>(world_size),
             .strike = Strike::kill,
             .step = furthest_step_ == 0 ? last_step_ : 0};
+  }
+  if (hangs_at_start_ && sizes_.size() == 1) {
+    suspects_[now()] = "all ranks are idle before their first step";
+    causes_.emplace_back("hang of all ranks");
+    return {.issued = std::vector<std::int64_t>(world_size), .hangs_at_start = true};
   }
   const auto strike = static_cast<Strike>(random_.below(9));
   const auto saves = furthest_step_ / steps_per_save + 2 + static_cast<int>(random_.below(2));
@@ -398,9 +408,9 @@ void TorchrunJob::run_controller() {
   const std::string text = fmt::format(
       "run.name = 'job'\nrun.dir = '{}'\nscript.torchrun = true\nscript.command = ['train.py']\n"
       "model.python = '/proc/self/exe'\ntrain.steps = {}\ncheckpoint.interval = 'off'\n"
-      "script.options = ['snapshots=0']\n"
+      "script.options = ['snapshots=0', 'hang-timeout={}']\n"
       "[cluster]\nreplicas = 1\nshards = {}\nheartbeat_ms = 1000\n",
-      paths_.dir.string(), job::steps_unknown, nodes_);
+      paths_.dir.string(), job::steps_unknown, hangs_at_start_ ? "400" : "auto", nodes_);
   const auto config = job::parse_config(text, "the simulated run").value();
   auto folder =
       job::RunFolder::open(paths_.dir, config,

@@ -52,7 +52,8 @@ class TorchrunJob {
     int target = 0;
     std::int64_t step = 0;               ///< of the strike
     Instant breaks_at = Instant::max();  ///< from then on, collectives fail
-    std::int64_t blocked = 0;            ///< the number of a collective that never ends
+    bool hangs_at_start = false;
+    std::int64_t blocked = 0;  ///< the number of a collective that never ends
   };
 
   void run_controller();
@@ -69,6 +70,7 @@ class TorchrunJob {
   const int nodes_, nodes_min_, spares_;
   const bool starts_over_;  ///< the script ignores its checkpoints
   const bool takes_snapshots_;
+  const bool hangs_at_start_;  ///< in its first attempt, under --hang-timeout
   std::optional<sim::Cluster> cluster_;
   std::map<int, Instant> boots_;  ///< by host, while it is down
   std::optional<int> doomed_host_;

@@ -68,9 +68,7 @@ def test_ranks_get_what_torchrun_gives_them(case):
             seen.append(found)
         ours, theirs = seen
         differs = {key.split()[-1] for key in ours | theirs if ours.get(key) != theirs.get(key)}
-        known = {
-            f"TORCHELASTIC_{n}" for n in ("ERROR_FILE", "USE_AGENT_STORE", "SIGNALS_TO_HANDLE")
-        }
+        known = {"TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_SIGNALS_TO_HANDLE"}
         if "--no_python" in words or "--run-path" in words:  # Their children may be the ranks.
             known.add("PYTHONPATH")
         assert differs == {"ECHO", "TESON_NODE", *known}, (

@@ -108,8 +108,11 @@ class KeptFiles:
                 note.unlink(missing_ok=True)
 
     @muted()
-    def restore(self, aside: KeptFiles) -> list[Path]:
-        """Undoes the changes, and returns their paths. What is in the way goes to `aside`."""
+    def restore(self, aside: KeptFiles, *, is_reversible: bool = False) -> list[Path]:
+        """Undoes the changes, and returns their paths. What is in the way goes to `aside`.
+
+        `is_reversible`: restoring `aside` will also take away the files that had nothing in the way.
+        """
         try:
             lock = (self.folder / "lock").open("w")
         except FileNotFoundError:
@@ -133,6 +136,11 @@ class KeptFiles:
             for store in self._stores():
                 for copy in files_in(store):
                     original = "/" / copy.relative_to(store)
+                    missing = [
+                        at for at in (original, *original.parents) if not os.path.lexists(at)
+                    ]
+                    if is_reversible and missing:
+                        aside.note_created(str(missing[-1]))
                     aside._take(original)
                     original.parent.mkdir(parents=True, exist_ok=True)
                     shutil.move(copy, original)

@@ -6,18 +6,21 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import socket
 import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Callable
 
+from teson.common.dependency import Original
 from teson.torchrun import messages, patches
 
 # These are the backends' own names. Since torch 2.16, a script that asks for "nccl" gets "nccl2".
 _GPU_BACKENDS = {"nccl", "nccl2", "nccl-lazy"}
 _SILENT_BACKEND = "fake"  # It never communicates.
 _RECORDER_SECONDS = 30
+_DEFAULT_PORT = 29500
 _TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/link_check.py
 _DEFAULT_TIMEOUT_SECONDS = (600, 1800)  # the defaults of NCCL, and of gloo and most frameworks
 # Older recorders show a barrier as an all-reduce of one element.
@@ -205,3 +208,38 @@ def describe_setup() -> messages.Setup:
     has_group = dist.is_available() and dist.is_initialized()
     backend = dist.get_backend_config() if has_group else ""
     return messages.Setup(sys.executable, dict(os.environ), backend, gpu, has_room)
+
+
+def serve_other_ports(job: messages.Job) -> None:
+    """Gives a store to a script that names its own port, as in `init_method="tcp://host:29500"`.
+
+    Beside an agent's store, torch lets every rank wait for a server that no rank would start.
+    """
+    servers = []
+
+    @patches.STORE.wrap("torch.distributed.rendezvous:_create_c10d_store")
+    def create_store(
+        plain: Original, hostname: str, port: int, rank: int, *args: object, **keywords: object
+    ) -> object:
+        if port != job.port and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+            if port == _port_of_static_endpoint(job):  # There torchrun has its store.
+                return plain(job.address, job.port, rank, *args, **keywords)
+            if rank == 0 and _is_free(port):
+                store_class = sys.modules["torch.distributed"].TCPStore
+                servers.append(store_class("localhost", port, is_master=True, multi_tenant=True))
+        return plain(hostname, port, rank, *args, **keywords)
+
+
+def _port_of_static_endpoint(job: messages.Job) -> int | None:
+    """Returns None if the job has no such endpoint, or if a further launcher may use the port."""
+    options = job.options
+    if job.nodes == 1 or options["rdzv-backend"] != "static" or options["no-python"] == "1":
+        return None
+    port = options["rdzv-endpoint"].rpartition(":")[2] or options["master-port"]
+    return int(port) if port.isdigit() else _DEFAULT_PORT
+
+
+def _is_free(port: int) -> bool:
+    with contextlib.suppress(OSError, OverflowError), socket.create_server(("", port)):
+        return True
+    return False

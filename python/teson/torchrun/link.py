@@ -70,6 +70,7 @@ class Link:
             self._channel = Channel(connection.detach())
         job_file, self._stacks = descriptors
         os.set_inheritable(self._stacks, False)
+        faulthandler.register(STACK_SIGNAL, self._stacks, all_threads=False)
         with open(job_file) as file:
             self.job = messages.Job(**json.load(file))
         self.rank: int = self.job.rank
@@ -123,7 +124,6 @@ class Link:
         if claim <= self._claim:
             return
         if not self._claim:
-            faulthandler.register(STACK_SIGNAL, self._stacks, all_threads=False)
             threading.Thread(target=self._listen, name="teson", daemon=True).start()
             # A daemon thread that is inside torch when Python finalizes aborts the process.
             atexit.register(self._in_torch.acquire, timeout=1)

@@ -93,8 +93,9 @@ class Hello(NodeReport):
 @dataclass
 class Ready(NodeReport):
     ranks: int
-    address: str  # for rank 0's store
+    address: str  # for the store, if this node is the first
     port: int
+    has_store: bool  # The node would host the store, and not rank 0.
     # These fields are set if the node has a launcher of its own.
     node_rank: int | None
     command: list[str]
@@ -161,6 +162,11 @@ class Signalled(NodeReport):
 
 
 @dataclass
+class Resting(NodeReport):
+    is_resting: bool
+
+
+@dataclass
 class Stacks(NodeReport):
     texts: list[str]
 
@@ -169,8 +175,11 @@ class Stacks(NodeReport):
 class Failed(NodeReport):
     rank: int
     cause: str
-    traceback: str
-    is_scripts_status: bool  # The cause is an exit code, and stands for no signal.
+    traceback: str = ""
+    # teson/cluster/torchrun/failures.h explains these fields.
+    is_scripts_status: bool = False
+    has_script_ended: bool = False
+    is_crash: bool = False
 
 
 @dataclass
@@ -430,8 +439,9 @@ class Start(Order):
     node: int  # this node's rank
     first_rank: int
     world_size: int
-    address: str  # the address of rank 0's store
+    address: str  # the address of the store
     port: int
+    has_store: bool  # The first node hosts the store, and not rank 0.
     interface: str
     # These fields are for torchft's groups.
     replica: int
@@ -501,6 +511,7 @@ class MayWrite(Order):
 @dataclass
 class Poll(Order):
     is_terminating: bool = False  # The node sets this field, and then needs `awaits_data`.
+    is_starting: bool = False  # The attempt has made no step, so the node reports `Resting`.
 
 
 class Hold(Order):

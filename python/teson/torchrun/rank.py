@@ -15,7 +15,7 @@ from typing import Any, Callable
 
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
-from teson.torchrun import frameworks, messages, patches, writers
+from teson.torchrun import collectives, frameworks, messages, patches, writers
 from teson.torchrun.channel import NODE_VARIABLE
 from teson.torchrun.groups import adapter as torchft_adapter
 from teson.torchrun.groups.steps import GroupSteps
@@ -80,6 +80,8 @@ def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
     saves.link.guarded(writers.watch_torch, saves, torch)
     saves.link.guarded(defer_sigterm_of_loaders, saves.link)
     if torch.distributed.is_available():
+        if saves.link.job.has_store:
+            saves.link.guarded(collectives.serve_other_ports, saves.link.job)
 
         @patches.PROCESS_GROUPS.wrap("torch.distributed.distributed_c10d:_update_default_pg")
         def update_default_group(plain: Original, group: object) -> None:

@@ -94,6 +94,32 @@ TEST(HangLimit, doubles_at_one_step_and_spares_ranks_outside_a_step) {
   EXPECT_EQ(seconds_to_hang(never, 7, in_pass, in_pass), 0);
 }
 
+// The seconds after which a start without a step is ended, or 0 if it survives ten hours.
+int seconds_to_hang_at_start(HangLimit& limit, bool is_resting) {
+  Stalls stalls;
+  stalls.set_resting(is_resting);
+  for (int tick = 1; tick <= 72000; ++tick) {
+    if (!stalls.tick()) continue;
+    if (!is_resting) stalls.on_answer(0, {});  // A resting rank need not have imported torch.
+    (void)stalls.judge(0);
+    if (limit.judge_start(stalls) != HangLimit::Hang::none) return tick / 2;
+  }
+  return 0;
+}
+
+TEST(HangLimit, covers_the_first_start_but_lets_a_slow_one_finish) {
+  HangLimit limit(std::chrono::seconds(10));
+  EXPECT_EQ(seconds_to_hang_at_start(limit, true), 10);
+  EXPECT_EQ(seconds_to_hang_at_start(limit, true), 40);
+  EXPECT_EQ(seconds_to_hang_at_start(limit, false), 1800);
+  EXPECT_EQ(seconds_to_hang_at_start(limit, false), 7200);
+  HangLimit after_a_step(std::chrono::seconds(10));
+  after_a_step.on_first_step(std::chrono::seconds(100), 1);
+  EXPECT_EQ(seconds_to_hang_at_start(after_a_step, true), 300);
+  HangLimit automatic(std::nullopt);
+  EXPECT_EQ(seconds_to_hang_at_start(automatic, true), 0);
+}
+
 TEST(Slowdown, is_reported_once_and_evaluations_are_none) {
   Slowdown slowdown;
   std::vector<double> found;

@@ -13,6 +13,16 @@ bool is_of_machine(const std::string& cause) {
 
 }  // namespace
 
+RankFailure RankFailure::read(JsonFields& fields, int node) {
+  return {.rank = fields.whole<int>("rank"),
+          .cause = fields.text("cause"),
+          .traceback = fields.text("traceback"),
+          .node = node,
+          .is_scripts_status = fields.flag("is_scripts_status"),
+          .has_script_ended = fields.flag("has_script_ended"),
+          .is_crash = fields.flag("is_crash")};
+}
+
 bool is_victim(const RankFailure& failure) {
   // NCCL's watchdog aborts the process. torchft reports a lost manager as a transport error.
   constexpr std::array signs = {
@@ -22,10 +32,11 @@ bool is_victim(const RankFailure& failure) {
       signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
 }
 
-bool may_be_from_loading(const RankFailure& failure, const std::string& earlier) {
+// A launcher exits with the same status whatever has happened, and so does a script under Hydra.
+bool may_be_from_loading(const RankFailure& failure, const std::string& earlier, bool was_writing) {
   const std::string& cause = failure.cause;
-  // An inner launcher exits with the same status, whatever has happened.
-  const bool repeats = cause == earlier && !failure.traceback.empty();
+  const bool is_own_status = (failure.has_script_ended || failure.is_crash) && !was_writing;
+  const bool repeats = cause == earlier && (!failure.traceback.empty() || is_own_status);
   return !is_of_machine(cause) && !is_victim(failure) && !repeats;
 }
 
@@ -35,7 +46,8 @@ bool is_own_exception(const RankFailure& failure) {
 
 bool is_own_failure(const RankFailure& failure) {
   return is_own_exception(failure) || failure.is_scripts_status ||
-         failure.cause.starts_with("OutOfMemory");
+         failure.cause.starts_with("OutOfMemory") ||
+         (failure.is_crash && !failure.has_script_ended);
 }
 
 bool is_disk_full(const RankFailure& failure) {

@@ -17,7 +17,9 @@ constexpr std::size_t saves_offered_max = 64;
 }  // namespace
 
 Fallback::Fallback(JobProgress& job, bool inherits) : job_(job) {
-  if (inherits && !notes_.unchecked.empty()) restore_ = {notes_.unchecked};
+  if (!inherits) return;
+  if (!notes_.unchecked.empty()) restore_ = {notes_.unchecked};
+  put_back();
 }
 
 nlohmann::ordered_json Fallback::past(bool lists_files) const {
@@ -54,6 +56,12 @@ nlohmann::ordered_json Fallback::past(bool lists_files) const {
           {"verdict", restore_.empty() ? without_check : "pending"}};
 }
 
+void Fallback::begin_attempt() {
+  if (!std::exchange(will_undo_, false)) return;
+  notes_.undone = std::exchange(notes_.unfinished, {});
+  restore_.insert(restore_.end(), notes_.undone.rbegin(), notes_.undone.rend());
+}
+
 void Fallback::on_unchecked_attempt(const std::string& label) {
   restore_ = {label};
   notes_.unchecked = label;
@@ -66,7 +74,7 @@ void Fallback::on_accepted(bool keeps_files) {
     obsolete_.insert(obsolete_.end(), restore_.begin(), restore_.end());
   }
   notes_.unfinished.clear();
-  undone_.clear();
+  notes_.undone.clear();
   failed_starts_ = 0;
   on_restored();
 }
@@ -81,6 +89,11 @@ void Fallback::on_new_run() {
 void Fallback::on_restored() {
   if (std::exchange(restore_, {}).empty()) return;
   notes_.unchecked.clear();
+  if (std::exchange(puts_back_, false)) {
+    // Each restore keeps the files that are in its way under the label with this ending.
+    for (const std::string& label : std::exchange(notes_.undone, {}))
+      notes_.unfinished.push_back(label + "-undone-undone");
+  }
   job_.record_notes(/*is_durable=*/true);
 }
 
@@ -110,15 +123,14 @@ bool Fallback::on_wrong_state(const Choice& choice, const std::string& refusal) 
 
 bool Fallback::undo_unfinished_saves() {
   if (notes_.unfinished.empty()) return false;
-  undone_ = std::exchange(notes_.unfinished, {});
-  restore_.insert(restore_.end(), undone_.rbegin(), undone_.rend());
+  will_undo_ = true;
   const auto& saves = job_.history.saves;
   const bool is_named = !saves.empty() && !saves.back().is_complete;
-  job_.journal.warning(
-      fmt::format("a failure may have interrupted the last save{}, so the next attempt gets the "
-                  "files from before it. "
-                  "Its own files move to kept/{}-undone in the run folder",
-                  is_named ? fmt::format(", of '{}'", saves.back().name) : "", undone_.back()));
+  job_.journal.warning(fmt::format(
+      "a failure may have interrupted the last save{}, so the next attempt gets the "
+      "files from before it. "
+      "Its own files move to kept/{}-undone in the run folder",
+      is_named ? fmt::format(", of '{}'", saves.back().name) : "", notes_.unfinished.back()));
   return true;
 }
 
@@ -132,12 +144,22 @@ bool Fallback::reject(const Choice& choice) {
   return true;
 }
 
+void Fallback::put_back() {
+  if (notes_.undone.empty()) return;
+  job_.journal.warning(
+      "the job has stopped before the earlier files had helped, so the files of the last save are "
+      "put back");
+  puts_back_ = true;
+  for (const std::string& label : notes_.undone)
+    restore_.push_back(label + "-undone");
+}
+
 void Fallback::give_up(job::RunEnd& end) {
-  if (undone_.empty()) return;
+  if (notes_.undone.empty()) return;
   if (!refusal_.empty()) end.reason = refusal_;
   job_.journal.warning(
       "the earlier files did not help either, so the files of the last save are back in place");
-  for (const std::string& label : std::exchange(undone_, {}))
+  for (const std::string& label : std::exchange(notes_.undone, {}))
     restore_.push_back(label + "-undone");
 }
 

@@ -21,9 +21,11 @@ struct Choice {
 class Fallback {
  public:
   /// `inherits`: this object also restores the files of an attempt that the last session left
-  /// unchecked.
+  /// unchecked, and the saves that it left undone.
   Fallback(JobProgress& job, bool inherits);
 
+  /// Saves are undone only now, so that a stop between two attempts finds them in place.
+  void begin_attempt();
   /// Marks the file changes of the attempt with this label to be undone, unless its resume is
   /// accepted.
   void on_unchecked_attempt(const std::string& label);
@@ -39,12 +41,17 @@ class Fallback {
   bool on_wrong_state(const Choice& choice, const std::string& refusal = "");
   /// The earlier checkpoint was no better, so the user gets the files as the script has left them.
   void give_up(job::RunEnd& end);
+  /// The job stops before the earlier checkpoint has proved better, so the undone saves are put
+  /// back. A later attempt can undo them again.
+  void put_back();
   void on_new_checkpoint() { rejected_.clear(); }
 
   /// What the run has done so far, as the class Past of python/teson/torchrun/messages.py.
   /// `lists_files`: the inputs include the files, which are many, and which only one node needs.
   nlohmann::ordered_json past(bool lists_files = false) const;
-  bool has_given_way() const { return !rejected_.empty() || !undone_.empty(); }
+  bool has_given_way() const {
+    return !rejected_.empty() || (!notes_.undone.empty() && !puts_back_);
+  }
   /// The labels of the files that the nodes must restore while no rank runs. Call `on_restored`
   /// once all nodes are done.
   const std::vector<std::string>& to_restore() const { return restore_; }
@@ -57,10 +64,12 @@ class Fallback {
 
   JobProgress& job_;
   Notes& notes_ = job_.history.notes;
-  std::vector<std::string> restore_, obsolete_, undone_;  ///< labels
-  std::vector<std::string> rejected_;                     ///< paths
+  std::vector<std::string> restore_, obsolete_;  ///< labels
+  std::vector<std::string> rejected_;            ///< paths
   std::string refusal_;
   int failed_starts_ = 0;
+  bool will_undo_ = false;
+  bool puts_back_ = false;
 };
 
 }  // namespace teson::cluster::torchrun

@@ -2,9 +2,10 @@
 
 #include <algorithm>
 #include <chrono>
-#include <filesystem>
 #include <iterator>
+#include <set>
 #include <utility>
+#include <vector>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -17,7 +18,6 @@ namespace teson::cluster::torchrun {
 namespace {
 
 constexpr Duration unseen_progress_min = std::chrono::minutes(5);
-constexpr Duration slow_step_max = std::chrono::minutes(30);
 // Another rank's step may depend on the write that waits for it.
 constexpr Duration write_wait_max = std::chrono::seconds(20);
 
@@ -32,10 +32,19 @@ bool GroupSupervisor::runs() const {
   return group().is_training() && phase >= Phase::running && phase < Phase::over;
 }
 
+bool GroupSupervisor::holds_up_stop() const {
+  const bool prepares = attempt_.instance == group().instance &&
+                        attempt_.life.phase() < Phase::running &&
+                        group().life.phase() != ReplicaLifecycle::Phase::ended;
+  return runs() || (prepares && !history_.notes.undone.empty());
+}
+
 void GroupSupervisor::begin_attempt() {
   // An attempt that has lost a host, or was restarted on purpose, has still made its steps.
-  if (!attempt_.is_concluded && progress().count() > 0) conclude({});
+  if (!log_.is_concluded() && progress().count() > 0) conclude({});
   attempt_ = {.instance = group().instance};
+  log_.begin_attempt();
+  hangs_.begin_attempt();
   nodes_.begin_attempt();
   diagnosis_.reset();
   saves_.emplace(job_, nodes_, resumption_);
@@ -49,10 +58,8 @@ void GroupSupervisor::on_message(int node, JsonFields& message) {
   const auto kind = kind_named<RankReport>(name);
   if (!kind) return;
   const int rank = message.whole<int>("rank");
-  if (message.flag("is_tentative") && progress().world_size() > attempt_.processes) return;
-  if (kind == RankReport::joined) attempt_.node_of[rank] = node;
-  // Under an inner launcher, a launched process may have the number of another node's rank.
-  if (!attempt_.node_of.contains(rank) || attempt_.node_of[rank] == node) {
+  if (message.flag("is_tentative") && progress().world_size() > attempt_.ranks.processes()) return;
+  if (attempt_.ranks.on_report(node, rank, *kind, message)) {
     on_rank_report(node, rank, *kind, message);
   } else if (message.flag("waits")) {
     nodes_.tell(node, Order::may_write, {{"rank", rank}});
@@ -69,8 +76,7 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
     case NodeReport::surveyed:
       return start_ranks(message);
     case NodeReport::hooked:
-      attempt_.has_hooks = true;
-      return;
+      return attempt_.ranks.on_hooked();
     case NodeReport::output:
       return run_.journal.pass_on(message.text("text"),
                                   message.flag("error") ? STDERR_FILENO : STDOUT_FILENO);
@@ -91,16 +97,15 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       if (!attempt_.life.was_cut_short()) saves_->request();
       return;
     case NodeReport::signalled:
-      attempt_.was_signalled = true;
+      attempt_.ranks.on_signalled();
       if (message.whole<int>("signal") == SIGTERM) attempt_.sequel.restart = "a node is evicted";
       return;
+    case NodeReport::resting:
+      return hangs_.on_resting(node, message.flag("is_resting"));
     case NodeReport::stacks:
       return;
     case NodeReport::failed:
-      return attempt_.teardown.on_failed(
-          {message.whole<int>("rank"), message.text("cause"), message.text("traceback"), node,
-           message.flag("is_scripts_status")},
-          now());
+      return attempt_.teardown.on_failed(RankFailure::read(message, node), now());
     case NodeReport::exited:
       attempt_.teardown.on_exited(node, message.flag("clean"), message.flag("survives"), now());
       if (!message.flag("clean")) terminate();
@@ -117,18 +122,13 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       if (diagnosis_) diagnosis_->on_tested(node, message);
       return;
     case NodeReport::settled:
-      if (++attempt_.nodes_settled == parts_.groups.shards()) on_attempt_end();
+      if (attempt_.teardown.on_node_settled() == parts_.groups.shards()) on_attempt_end();
       return;
   }
 }
 
 void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFields& message) {
   saves_->on_report(kind, message);
-  if (kind == RankReport::stage_began || kind == RankReport::stage_ended)
-    attempt_.is_in_stage = kind == RankReport::stage_began;
-  if (kind == RankReport::stage_ended) attempt_.was_signalled = false;
-  attempt_.has_ended_stage |= kind == RankReport::stage_ended;
-  if (kind == RankReport::joined) attempt_.has_own_timeout |= message.flag("has_own_timeout");
   if (kind == RankReport::stage_began || (kind == RankReport::joined && !message.flag("trains")))
     job_.progress.restart_timer(replica_).on_started_up(now());
   if (kind == RankReport::write) {
@@ -137,20 +137,10 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
     if (attempt_.life.is_running()) attempt_.teardown.on_returned(rank);
   } else if (kind == RankReport::committed) {
     audit(rank, message);
-  } else if (kind == RankReport::blocked) {
-    attempt_.stalls.on_blocked(rank);
-  } else if (kind == RankReport::left) {
-    attempt_.stalls.on_exit(rank);
-  } else if (kind == RankReport::collectives) {
-    attempt_.stalls.on_answer(rank, Collectives::read(message));
-  } else if (kind == RankReport::stack) {
-    attempt_.stacks[rank] = message.text("text");
-    if (std::ssize(attempt_.stacks) == progress().world_size())
-      run_.journal.show(parts_.groups.stacks().record(std::exchange(attempt_.stacks, {})));
-  } else {
+  } else if (!hangs_.on_report(rank, kind, message, progress().world_size())) {
     const std::int64_t before = progress().count();
     progress().on_report(rank, kind, message);
-    if (!snapshots_.on_report(progress(), node, kind, message))
+    if (!snapshots().on_report(progress(), node, kind, message))
       end_with({.restart = "a snapshot has failed"});
     if (before == progress().count()) return;
     on_step(/*is_first=*/before == 0, message.real("seconds"));
@@ -178,14 +168,13 @@ void GroupSupervisor::audit(int rank, JsonFields& message) {
 }
 
 void GroupSupervisor::on_step(bool is_first, double seconds) {
-  if (is_first) hang_limit_.on_first_step(now() - attempt_.began, seconds);
-  // The check of a start from step 0 waits for the next save, but such a script saves only when it
-  // is asked, and is asked only after the check. Without any checkpoint, there is no need to wait.
-  const bool has_nothing_to_load =
-      saves_->is_for_script() && !history_.may_have_saved() && !job_.progress.repetition;
-  if (resumption_.is_check_due() || (has_nothing_to_load && progress().can_judge())) check_resume();
-  if (!snapshots_.accepts_data(progress())) end_with({.restart = "a snapshot has failed"});
-  furthest_step_ = std::max(furthest_step_, progress().step());
+  if (is_first) hangs_.on_first_step(now() - attempt_.began, seconds);
+  // The check of a start from step 0 waits for the next save, but a script is asked to save only
+  // after the check. A script that can be asked is in its loop, and so past any load.
+  if (resumption_.is_check_due() || (saves_->can_save() && resumption_.has_nothing_to_load()))
+    check_resume();
+  if (!snapshots().accepts_data(progress())) end_with({.restart = "a snapshot has failed"});
+  log_.on_step(progress().step());
   if (!progress().awaits_verdict() && attempt_.life.is_running())
     saves_->request_if_due(/*is_allowed=*/!check_.is_pending() && !run_.is_folder_stalled);
   settle(/*is_last=*/false);
@@ -208,7 +197,7 @@ void GroupSupervisor::answer_writes() {
     if (attempt_.life.was_killed() && write.waits) continue;
     progress().on_write(write);
     const int rank = write.save.rank;
-    if (write.waits) nodes_.tell(attempt_.node_of[rank], Order::may_write, {{"rank", rank}});
+    if (write.waits) nodes_.tell(attempt_.ranks.node_of(rank), Order::may_write, {{"rank", rank}});
   }
 }
 
@@ -235,23 +224,24 @@ void GroupSupervisor::prepare(int node) {
                {"session", session_},
                {"kept", kept_},
                {"instance", attempt_.instance},
-               {"restore", fallback_.to_restore()}});
+               {"restore", fallback().to_restore()}});
 }
 
 // Only one node inspects the files, so that the load on storage does not grow with the job.
 void GroupSupervisor::survey() {
   if (!attempt_.life.advance(Event::nodes_ready)) return;
-  fallback_.on_restored();
+  fallback().on_restored();
   nodes_.tell(
       nodes_.first(), Order::survey,
-      {{"command", run_.config.script.command}, {"past", fallback_.past(/*lists_files=*/true)}});
+      {{"command", run_.config.script.command}, {"past", fallback().past(/*lists_files=*/true)}});
 }
 
 void GroupSupervisor::start_ranks(JsonFields& surveyed) {
   if (!attempt_.life.advance(Event::checkpoint_chosen)) return;
-  const int world_size = attempt_.processes = nodes_.processes();
+  const int world_size = nodes_.processes();
+  attempt_.ranks.on_started(world_size);
   attempt_.began = now();
-  attempt_.unhealthy_at_start = parts_.cordon.hosts(Cordon::Reason::unhealthy);
+  failed_hosts_.on_ranks_started();
   ++attempts_;
   if (size_ != run_.shards()) slowdown_ = {};
   if (const int before = std::exchange(size_, run_.shards()); before != size_)
@@ -281,14 +271,14 @@ void GroupSupervisor::check_resume(const Save* save) {
 // Files are put back only when no rank runs any more.
 void GroupSupervisor::settle(bool is_last) {
   std::vector<std::string> obsolete = progress().saves().take_obsolete();
-  std::ranges::move(fallback_.take_obsolete(), std::back_inserter(obsolete));
-  const std::vector<std::string> snapshots = snapshots_.take_obsolete();
-  if (obsolete.empty() && snapshots.empty() && !is_last) return;
+  std::ranges::move(fallback().take_obsolete(), std::back_inserter(obsolete));
+  const std::vector<std::string> old_snapshots = snapshots().take_obsolete();
+  if (obsolete.empty() && old_snapshots.empty() && !is_last) return;
   nodes_.tell_all(
       Order::settle,
-      {{"restore", is_last ? fallback_.to_restore() : std::vector<std::string>()},
+      {{"restore", is_last ? fallback().to_restore() : std::vector<std::string>()},
        {"discard", obsolete},
-       {"snapshots", snapshots},
+       {"snapshots", old_snapshots},
        {"kills", is_last && (attempt_.life.was_cut_short() || attempt_.sequel.is_set())},
        {"is_last", is_last}});
 }
@@ -313,12 +303,12 @@ void GroupSupervisor::tick(bool polls) {
   if (!attempt_.life.has_ranks()) return;
   answer_writes();
   settle(/*is_last=*/false);
-  job_.coverage.look(progress(), now() - attempt_.began, attempt_.has_hooks);
+  job_.coverage.look(progress(), now() - attempt_.began, attempt_.ranks.has_hooks());
   if (attempt_.life.is_running()) leave_if_asked();
   advance_check();
   if (!polls) return;
   if (attempt_.teardown.has_failed()) return hasten_teardown();
-  if (attempt_.life.is_running() && attempt_.stalls.tick()) poll();
+  if (attempt_.life.is_running() && hangs_.tick()) poll();
 }
 
 // Lightning's handler of SIGTERM, for one, waits for the end of a step that can no longer end.
@@ -379,63 +369,41 @@ void GroupSupervisor::advance_check() {
 }
 
 void GroupSupervisor::poll() {
-  Stalls& stalls = attempt_.stalls;
-  if (const auto finding = stalls.judge(progress().count())) {
-    run_.journal.warning(
-        parts_.groups.size() > 1 ? fmt::format("replica {}: {}", replica_, *finding) : *finding);
-    nodes_.tell_all(Order::dump_stacks, {});
-  }
-  nodes_.tell_all(Order::poll, {});
-  if (history_.steps.empty()) return;
-  const auto hang = progress().count() == 0
-                        ? hang_limit_.judge_start(stalls)
-                        : hang_limit_.judge_training(stalls, furthest_step_, cost_of_restart());
-  const auto limit = static_cast<int>(to_seconds(hang_limit_.step_limit()));
-  if (std::exchange(job_.progress.history.notes.hang_limit_seconds, limit) != limit)
-    job_.progress.record_notes(/*is_durable=*/false);
-  if (hang == HangLimit::Hang::none) return;
-  if (hang == HangLimit::Hang::within_step)
-    run_.journal.warning(fmt::format(
-        "no rank has moved within a step for {:.0f} s. If that is normal, give --hang-timeout 0",
-        to_seconds(stalls.stuck())));
-  const bool may_be_slow = hang != HangLimit::Hang::by_option && stalls.stuck() < slow_step_max;
-  attempt_.teardown.on_hang(stalls.suspects().empty()
-                                ? RankFailure{0, std::string(hang_of_all)}
-                                : RankFailure{*stalls.suspects().begin(), "hang"},
-                            may_be_slow);
-  nodes_.tell_all(Order::dump_stacks, {{"records", true}});
+  auto hang = hangs_.poll({.steps = progress().count(),
+                           .furthest_step = log_.furthest_step(),
+                           .cost_of_restart = cost_of_restart(),
+                           .has_hooks = attempt_.ranks.has_hooks()});
+  if (!hang) return;
+  attempt_.teardown.on_hang(std::move(hang->failure), hang->may_be_slow);
   terminate(SIGKILL);
 }
 
 Duration GroupSupervisor::cost_of_restart() const {
   // That a script saves does not mean that it would load.
-  const bool is_known_to_resume = attempt_.is_in_stage ||
+  const bool is_known_to_resume = attempt_.ranks.is_in_stage() ||
                                   (saves_->can_save() && !saves_->is_for_script()) ||
                                   history_.notes.has_resumed || !settings_.resume.empty();
-  if (!is_known_to_resume || attempt_.has_own_timeout || !has_restarts_left())
+  if (!is_known_to_resume || attempt_.ranks.has_own_timeout() || !log_.has_restarts_left())
     return Duration::max();
   if (history_.newest_complete_save(Save::Content::state) != nullptr ||
       !history_.notes.snapshot.path.empty())
     return {};
-  return now() - attempt_.began - attempt_.stalls.stalled();
+  return now() - attempt_.began - stalls().stalled();
 }
 
 bool GroupSupervisor::can_test_hosts() const {
   return run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore &&
-         !attempt_.node_of.empty() && !diagnosis_;
+         !attempt_.ranks.is_empty() && !diagnosis_;
 }
 
 // If the job can leave a host that a health check has named during this attempt, the next attempt
 // is the test. A dead port may be the switch's fault, which only a comparison of all hosts tells.
 std::optional<int> GroupSupervisor::node_named_by_health_check() const {
-  Cordon& cordon = parts_.cordon;
-  if (!has_hidden_cause() || !run_.acts_on_health() || !cordon.dead_ports().empty()) return {};
+  if (!has_hidden_cause() || !run_.acts_on_health() || !parts_.cordon.dead_ports().empty())
+    return {};
   for (int node = 0; node < size_; ++node) {
     const std::string host = nodes_.host(node);
-    const bool is_faulty = cordon.has(host, Cordon::Reason::unhealthy) &&
-                           !cordon.has(host, Cordon::Reason::ordered_out) &&
-                           !attempt_.unhealthy_at_start.contains(host);
-    if (is_faulty && parts_.supply.has_spare(group(), host)) return node;
+    if (failed_hosts_.has_new_fault(host) && parts_.supply.has_spare(group(), host)) return node;
   }
   return {};
 }
@@ -458,25 +426,32 @@ void GroupSupervisor::terminate(int signal) {
     nodes_.tell_all(Order::terminate, {{"signal", signal}, {"tests_follow", needs_host_tests()}});
 }
 
-// A host gets no record, since it is fit again once the process has gone.
-void GroupSupervisor::report_survivors() {
-  const std::set<int>& nodes = attempt_.teardown.nodes_with_survivors();
-  const std::string finding = "a rank has survived SIGKILL, and may still hold its GPU";
-  if (2 * std::ssize(nodes) > size_)
-    return run_.journal.warning(fmt::format("on {} of {} hosts, {}", nodes.size(), size_, finding));
-  for (const int node : nodes) {
-    run_.journal.evidence(nodes_.host(node), std::nullopt, finding);
-    parts_.cordon.add(nodes_.host(node), Cordon::Reason::suspect);
-  }
-}
-
 void GroupSupervisor::on_ranks_end() {
   if (!attempt_.life.advance(Event::ranks_ended)) return;
-  report_survivors();
+  std::set<std::string> survivors_hosts;
+  for (const int node : attempt_.teardown.nodes_with_survivors())
+    survivors_hosts.insert(nodes_.host(node));
+  failed_hosts_.on_survivors(std::move(survivors_hosts), size_);
   diagnosis_.reset();
   if (!needs_host_tests()) return decide();
   diagnosis_.emplace(parts_, nodes_, fmt::format("the job has failed ({})", first_failure().cause),
                      /*is_live=*/false);
+}
+
+// A script that was cut short may still have been warming up, unless it has nothing to load.
+void GroupSupervisor::check_resume_at_end(bool has_finished) {
+  const Landing landing = progress().landing();
+  const bool is_stop = parts_.stops.is_stopping();
+  const bool has_trained = progress().has_overtaken() && resumption_.choice().paths.empty();
+  const bool has_started_anew =
+      is_stop && resumption_.has_nothing_to_load() && !history_.may_have_saved();
+  if (has_finished || has_trained || has_started_anew || landing.kind <= Landing::Kind::unchecked)
+    return check_resume();
+  if (is_stop)
+    run_.journal.warning(fmt::format(
+        "the stop has come before the end of the resume check, so the summary leaves out this "
+        "attempt's {} steps, and any files that it has replaced are put back. So far: {}",
+        progress().count(), landing.text));
 }
 
 // Decides what follows the attempt. on_attempt_end acts on the decision once the nodes have settled
@@ -484,11 +459,7 @@ void GroupSupervisor::on_ranks_end() {
 void GroupSupervisor::decide() {
   if (!attempt_.life.advance(Event::decided)) return;
   const bool has_finished = !attempt_.life.was_cut_short() && !attempt_.teardown.has_failed();
-  const bool has_trained = progress().has_overtaken() && resumption_.choice().paths.empty();
-  // A script that was cut short may still have been warming up.
-  if (progress().can_judge() &&
-      (has_finished || has_trained || progress().landing().kind <= Landing::Kind::unchecked))
-    check_resume();
+  if (progress().can_judge()) check_resume_at_end(has_finished);
   const Outcome success = has_finished ? conclude({}) : Outcome();
   const bool is_unfinished = success.kind == Outcome::Kind::failed;
   if (has_finished && progress().count() == 0)
@@ -497,8 +468,8 @@ void GroupSupervisor::decide() {
     progress().on_clean_exit(has_finished ? OpenSaves::Exit::at_end : OpenSaves::Exit::at_signal);
   advance_check();
   if (history_.steps.empty() && !attempt_.sequel.is_set() &&
-      (has_finished || (attempt_.node_of.empty() && !attempt_.teardown.has_raised())))
-    job_.coverage.on_unseen_steps(attempt_.has_hooks);
+      (has_finished || (attempt_.ranks.is_empty() && !attempt_.teardown.has_raised())))
+    job_.coverage.on_unseen_steps(attempt_.ranks.has_hooks());
   if (!attempt_.sequel.is_set() && !parts_.stops.is_stopping()) {
     if (attempt_.teardown.has_failed()) {
       on_failure();
@@ -509,25 +480,30 @@ void GroupSupervisor::decide() {
           "not checked: --check needs a checkpoint with three optimizer steps after it, but the "
           "script has ended");
     } else {
-      resumption_.on_success(/*has_work_left=*/attempt_.is_in_stage || attempt_.was_signalled);
+      resumption_.on_success(/*has_work_left=*/attempt_.ranks.has_work_left());
     }
   }
-  if (attempt_.sequel.run_end) fallback_.give_up(*attempt_.sequel.run_end);
-  snapshots_.end_attempt();
-  if (has_finished) snapshots_.give_up("the script has ended");
+  if (attempt_.sequel.run_end) {
+    fallback().give_up(*attempt_.sequel.run_end);
+  } else if (parts_.stops.is_stopping()) {
+    fallback().put_back();
+  }
+  snapshots().end_attempt();
+  if (has_finished) snapshots().give_up("the script has ended");
   settle(/*is_last=*/true);
 }
 
 std::string GroupSupervisor::blame() {
   const auto culprit = diagnosis_ ? diagnosis_->culprit() : node_named_by_health_check();
-  const bool has_suspects = !attempt_.stalls.lasting_suspects().empty();
+  const bool has_suspects = !stalls().lasting_suspects().empty();
   RankFailure& first = attempt_.first_failure.emplace(first_failure());
-  first.node = culprit.value_or(first.node.value_or(attempt_.node_of[first.rank]));
+  first.node = culprit.value_or(first.node.value_or(attempt_.ranks.node_of(first.rank)));
   const std::string host = nodes_.host(*first.node);
-  const bool is_launcher = std::ssize(attempt_.node_of) > attempt_.processes && !has_suspects;
+  const bool has_inner_launcher = attempt_.ranks.has_inner_launcher();
+  const bool is_launcher = has_inner_launcher && !has_suspects;
+  first.has_script_ended &= !has_inner_launcher;
   // Whoever gives --max-restarts may have a script that exits in order to be restarted.
-  first.is_scripts_status &=
-      std::ssize(attempt_.node_of) == attempt_.processes && !settings_.has_own_restarts_max;
+  first.is_scripts_status &= !has_inner_launcher && !settings_.has_own_restarts_max;
   const std::string who = is_launcher ? "the launcher" : fmt::format("rank {}", first.rank);
   std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
   if (first.cause == hang_of_all) cause = hang_of_all;
@@ -540,29 +516,8 @@ std::string GroupSupervisor::blame() {
 }
 
 Outcome GroupSupervisor::conclude(EndedAttempt attempt) {
-  attempt_.is_concluded = true;
-  attempt.first_step = progress().first_step();
-  attempt.last_step = progress().step();
-  attempt.furthest_step = furthest_step_;
-  attempt.saved_step = history_.highest_saved_step();
-  const auto first_save = job_.progress.saved.upper_bound(attempt.first_step);
-  attempt.has_passed_save =
-      first_save != job_.progress.saved.end() && *first_save < attempt.last_step;
-  attempt.is_past_stage = attempt_.has_ended_stage && !attempt_.is_in_stage;
-  // A group of torchft is healed past its own steps and saves, so they say nothing about its work.
-  if (settings_.uses_torchft) attempt.first_step = attempt.last_step;
-  ended_.push_back(std::move(attempt));
-  return decide_outcome(ended_, settings_.restarts_max);
-}
-
-// After its second failure, the script is still the likelier cause. So a spare is preferred, but
-// the host gets no record.
-void GroupSupervisor::suspect(int node) {
-  const std::string host = nodes_.host(node);
-  // A deep check must not run beside a rank that has survived SIGKILL.
-  if (!attempt_.teardown.nodes_with_survivors().contains(node)) parts_.suspects.add(host);
-  failed_hosts_.insert(host);
-  if (failed_hosts_.count(host) > 1) parts_.cordon.add(host, Cordon::Reason::suspect);
+  attempt.is_past_stage = attempt_.ranks.is_past_stage();
+  return log_.conclude(std::move(attempt), progress());
 }
 
 void GroupSupervisor::on_failure() {
@@ -577,25 +532,25 @@ void GroupSupervisor::on_failure() {
     return give_up("another group has finished");
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
     run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
-  if (is_disk_full(first)) snapshots_.give_up("a disk is full");
-  const Resumption::Excuse excuse = resumption_.on_failure(first, has_restarts_left());
+  if (is_disk_full(first)) snapshots().give_up("a disk is full");
+  const Resumption::Excuse excuse = resumption_.on_failure(first, log_.has_restarts_left());
   if (excuse == Resumption::Excuse::checkpoint) conclude({.failure = first, .falls_back = true});
   if (excuse != Resumption::Excuse::none) return;
 
   // Without steps to go by, a long attempt or a new checkpoint is progress.
   const std::vector<std::string>& choice = resumption_.choice().paths;
-  const bool has_saved = std::exchange(last_choice_, choice) != choice;
-  const bool was_long = now() - attempt_.began - attempt_.stalls.stalled() > unseen_progress_min;
+  const bool has_saved = log_.note_choice(choice);
+  const bool was_long = now() - attempt_.began - stalls().stalled() > unseen_progress_min;
   const bool has_culprit = diagnosis_ && diagnosis_->culprit();
-  const bool points_to_host = !attempt_.stalls.lasting_suspects().empty() || !has_hidden_cause();
+  const bool points_to_host = !stalls().lasting_suspects().empty() || !has_hidden_cause();
   const Outcome outcome =
       conclude({.failure = first,
                 .may_get_further = (history_.steps.empty() && (has_saved || was_long)) ||
                                    (attempt_.teardown.may_be_slow() && !has_culprit),
-                .has_only_final_export =
-                    !attempt_.is_in_stage && history_.has_only_export_of(progress().step())});
+                .has_only_final_export = !attempt_.ranks.is_in_stage() &&
+                                         history_.has_only_export_of(progress().step())});
   if (outcome.kind == Outcome::Kind::restarts) {
-    if (points_to_host) suspect(*first.node);
+    if (points_to_host) failed_hosts_.suspect(nodes_.host(*first.node));
     return;
   }
   // OpenCLIP, for one, refuses its existing folder unless it is told to resume.
@@ -610,7 +565,7 @@ void GroupSupervisor::on_failure() {
 void GroupSupervisor::on_attempt_end() {
   if (!attempt_.life.advance(Event::nodes_settled)) return;
   Stops& stops = parts_.stops;
-  fallback_.on_restored();
+  fallback().on_restored();
   if (attempt_.sequel.run_end && attempt_.first_failure && progress().has_peers())
     return stops.give_up(attempt_.sequel.run_end->reason);
   if (attempt_.sequel.run_end) return stops.end(*attempt_.sequel.run_end);

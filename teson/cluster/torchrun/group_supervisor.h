@@ -3,30 +3,30 @@
 #include <csignal>
 #include <deque>
 #include <filesystem>
-#include <map>
 #include <optional>
-#include <set>
 #include <string>
-#include <vector>
+#include <utility>
 
 #include "teson/base/random.h"
+#include "teson/cluster/torchrun/attempt_log.h"
 #include "teson/cluster/torchrun/diagnosis.h"
+#include "teson/cluster/torchrun/failed_hosts.h"
+#include "teson/cluster/torchrun/hang_watch.h"
 #include "teson/cluster/torchrun/lifecycle.h"
 #include "teson/cluster/torchrun/options.h"
-#include "teson/cluster/torchrun/outcome.h"
 #include "teson/cluster/torchrun/pace.h"
+#include "teson/cluster/torchrun/rank_roster.h"
 #include "teson/cluster/torchrun/restart_check.h"
 #include "teson/cluster/torchrun/resumption.h"
 #include "teson/cluster/torchrun/save_schedule.h"
 #include "teson/cluster/torchrun/shared_job.h"
-#include "teson/cluster/torchrun/stalls.h"
 #include "teson/cluster/torchrun/teardown.h"
 
 namespace teson::cluster::torchrun {
 
 /// Supervises one replica group: leads each attempt (one start of all ranks) through the phases of
-/// its Lifecycle. Passes the nodes' reports to Resumption, SaveSchedule, Stalls and Teardown, and
-/// carries out their decisions.
+/// its Lifecycle. Passes the nodes' reports to Resumption, SaveSchedule, HangWatch and Teardown,
+/// and carries out their decisions.
 class GroupSupervisor {
  public:
   GroupSupervisor(SharedJob& job, int replica) : job_(job), replica_(replica) {}
@@ -38,6 +38,8 @@ class GroupSupervisor {
   void pass_on(int signal);
   /// Whether the attempt's ranks have been started, and the attempt is not over yet.
   bool runs() const;
+  /// Whether a stop must wait for the attempt: it runs, or has undone a save that must be put back.
+  bool holds_up_stop() const;
   /// Whether the group runs and has made a step in this attempt.
   bool has_joined() const { return runs() && progress().count() > 0; }
   std::int64_t step() const { return progress().step(); }
@@ -53,32 +55,22 @@ class GroupSupervisor {
     Lifecycle life{};
     Sequel sequel{};
     Instant began{};
-    std::set<std::string> unhealthy_at_start{};  ///< the hosts whose findings explain nothing new
-    int nodes_settled = 0;
-
-    int processes = 0;             ///< the number of processes that all nodes launch
-    std::map<int, int> node_of{};  ///< the node of each rank that has joined
-    bool has_hooks = false;        ///< a Python process has loaded Tesón's hooks
-    bool is_in_stage = false;      ///< in a framework's training loop that Tesón resumes
-    bool has_ended_stage = false;
-    bool has_own_timeout = false;  ///< the script has set a timeout for its collectives
+    RankRoster ranks{};
     std::deque<std::pair<Instant, Write>> waiting_writes{};
     bool has_stop_notice = false;
     bool has_eviction_notice = false;
-    bool was_signalled = false;  ///< a handler of the script has got a forwarded signal
-    Stalls stalls{};
-    std::map<int, std::string> stacks{};
-
     Teardown teardown{};
-    bool is_concluded = false;
     std::optional<RankFailure> first_failure{};  ///< the root cause, once all nodes have ended
   };
 
   Progress& progress() { return resumption_.progress(); }
   const Progress& progress() const { return resumption_.progress(); }
+  Fallback& fallback() { return resumption_.fallback(); }
+  Snapshots& snapshots() { return resumption_.snapshots(); }
+  const Stalls& stalls() const { return hangs_.stalls(); }
   Group& group() const { return parts_.groups[replica_]; }
-  RankFailure first_failure() const { return attempt_.teardown.first_failure(attempt_.stalls); }
-  bool has_hidden_cause() const { return attempt_.teardown.has_hidden_cause(attempt_.stalls); }
+  RankFailure first_failure() const { return attempt_.teardown.first_failure(stalls()); }
+  bool has_hidden_cause() const { return attempt_.teardown.has_hidden_cause(stalls()); }
 
   void begin_attempt();
   void on_node_report(int node, NodeReport kind, JsonFields& message);
@@ -112,13 +104,10 @@ class GroupSupervisor {
   void terminate(int signal = SIGTERM);
   void on_ranks_end();
   void decide();
-  void report_survivors();
+  void check_resume_at_end(bool has_finished);
   /// Records the first failure, and returns its description.
   std::string blame();
-  bool has_restarts_left() const { return count_failures(ended_) < settings_.restarts_max; }
-  /// Adds the steps to `attempt`, which is the current one, and decides what follows it.
   Outcome conclude(EndedAttempt attempt);
-  void suspect(int node);
   void on_failure();
   void on_attempt_end();
 
@@ -131,20 +120,15 @@ class GroupSupervisor {
   const std::uint64_t session_ = entropy64();
   Nodes nodes_{job_, replica_};
   Resumption resumption_{run_, job_.progress, nodes_, replica_};
-  Fallback& fallback_ = resumption_.fallback();
-  Snapshots& snapshots_ = resumption_.snapshots();
   const std::string kept_ = std::filesystem::weakly_canonical(run_.paths.dir) / "kept";
   Attempt attempt_;
   std::optional<SaveSchedule> saves_{std::in_place, job_, nodes_, resumption_};  ///< always set
   std::optional<Diagnosis> diagnosis_;  ///< set while the hosts are tested
   int attempts_ = 0;
   int size_ = run_.config.cluster.shards;  ///< the last attempt's number of nodes
-  std::int64_t furthest_step_ = 0;
-  std::vector<EndedAttempt> ended_;
-  std::multiset<std::string> failed_hosts_;
-  std::vector<std::string> last_choice_;
-  HangLimit hang_limit_{settings_.hang_timeout,
-                        std::chrono::seconds(history_.notes.hang_limit_seconds)};
+  AttemptLog log_{job_.progress};
+  HangWatch hangs_{job_, nodes_, replica_};
+  FailedHosts failed_hosts_{parts_};
   Slowdown slowdown_;
   bool saves_in_place_ = false;
   RestartCheck check_{settings_.checks_restart};

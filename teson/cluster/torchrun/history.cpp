@@ -113,7 +113,9 @@ nlohmann::ordered_json as_json(const Notes& notes) {
           {"resumed", notes.has_resumed},
           {"hang_limit", notes.hang_limit_seconds},
           {"earlier_run", notes.earlier_run},
-          {"group_difference", notes.group_difference}};
+          {"group_difference", notes.group_difference},
+          {"undone", notes.undone},
+          {"training_failure", notes.training_failure}};
 }
 
 void History::read(std::string_view line) {
@@ -142,6 +144,10 @@ void History::read(std::string_view line) {
       read.earlier_run = fields.text("earlier_run");
     }
     if (fields.is_set("group_difference")) read.group_difference = fields.text("group_difference");
+    if (fields.is_set("undone")) {
+      read.undone = fields.texts("undone");
+      read.training_failure = fields.text("training_failure");
+    }
     if (fields.check()) notes = std::move(read);
   } else if (fields.is_set("input")) {
     inputs[fields.text("input")] = fields.text("digest");

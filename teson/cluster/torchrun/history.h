@@ -86,6 +86,9 @@ struct Notes {
   std::string earlier_run{};   ///< the label of kept files of the run that this one has replaced
   /// How the groups' weights differed when the script last ended. Empty if they were equal.
   std::string group_difference{};
+  /// The labels of the saves that Fallback has undone, oldest first, until that has proved right.
+  std::vector<std::string> undone{};
+  std::string training_failure{};  ///< the cause that has ended the last attempt that trained
 };
 
 nlohmann::ordered_json as_json(const Fingerprint& print);

@@ -26,6 +26,7 @@ enum class NodeReport : std::uint8_t {
   chose,        ///< the checkpoint that we hand to a framework
   save_wanted,  ///< from the keeper, when another part of the controller asks for a checkpoint
   signalled,    ///< a process that handles the signal has got it
+  resting,      ///< answers `poll` before the first step, if the processes begin or cease to work
   stacks,       ///< for the keeper, which answers `teson stacks`
   failed,       ///< a launched process has failed
   exited,       ///< a launched process is over, or has outlived SIGKILL
@@ -67,7 +68,7 @@ enum class RankReport : std::uint8_t {
 
 /// An order from the controller to a node. The orders from `verdict` on go to the node's ranks.
 enum class Order : std::uint8_t {
-  prepare,      ///< put files back, and reserve a port
+  prepare,      ///< put files back, and reserve a port for the store
   survey,       ///< to the first node: look for checkpoints, and for inputs that have changed
   start,        ///< launch the ranks
   signal,       ///< for the processes that handle the signal

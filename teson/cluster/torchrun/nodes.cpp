@@ -70,6 +70,7 @@ bool Nodes::on_ready(int node, JsonFields& message) {
                   .processes = message.whole<std::uint16_t>("ranks"),
                   .address = message.text("address"),
                   .port = message.whole<int>("port"),
+                  .has_store = message.flag("has_store"),
                   .rank = node,
                   .command = message.texts("command")};
   if (const auto given = ready_[node].name.given_rank) commands_[*given] = ready_[node].command;
@@ -104,6 +105,7 @@ int Nodes::processes() const {
 void Nodes::start(nlohmann::ordered_json fields) {
   fields["address"] = ready_[first()].address;
   fields["port"] = ready_[first()].port;
+  fields["has_store"] = ready_[first()].has_store;
   int first_rank = 0;
   for (const int node : order_) {
     const Ready& ready = ready_[node];

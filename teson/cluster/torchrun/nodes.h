@@ -55,6 +55,7 @@ class Nodes {
     int processes = 0;
     std::string address;
     int port = 0;
+    bool has_store = false;  ///< the node, and not rank 0, would host the store
     int rank = 0;
     std::vector<std::string> command{};  ///< the command of the node's launcher, if any
   };

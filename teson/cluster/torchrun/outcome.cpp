@@ -44,9 +44,10 @@ bool has_place(const EndedAttempt& attempt) {
 
 // Whether a rank was killed, has crashed or hung, or has lost a collective. Usually a machine is at
 // fault, so such a failure counts as the script's only if it recurs. An exit code that is not
-// `is_scripts_status` may ask for a restart.
+// `is_scripts_status` may ask for a restart, unless a shell reports a crash with it.
 bool may_be_accident(const EndedAttempt& attempt) {
-  return attempt.failure && !has_place(attempt) && !attempt.failure->cause.starts_with("exit code");
+  if (!attempt.failure || has_place(attempt)) return false;
+  return attempt.failure->is_crash || !attempt.failure->cause.starts_with("exit code");
 }
 
 // The attempts that have failed just after a save, newest first. A restart skips what has failed.

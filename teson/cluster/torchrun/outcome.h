@@ -41,7 +41,7 @@ int count_failures(std::span<const EndedAttempt> attempts);
 
 /// Decides what follows the last of a session's attempts, which are given in order. A restart must
 /// not hide a failure: where the script's own bug would fail torchrun, the job fails too. The rules
-/// are those of the table in docs/reference/torchrun.md, "Failures". Pure.
+/// are those of the table in docs/reference/torchrun.md, "Restart or end". Pure.
 Outcome decide_outcome(std::span<const EndedAttempt> attempts, int restarts_max);
 
 }  // namespace teson::cluster::torchrun

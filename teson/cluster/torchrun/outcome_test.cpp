@@ -1,10 +1,17 @@
 #include "teson/cluster/torchrun/outcome.h"
 
+#include <filesystem>
+#include <map>
+#include <sstream>
 #include <string>
 #include <vector>
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
+
+#include "teson/base/enum_value.h"
+#include "teson/base/file.h"
+#include "teson/base/lines.h"
 
 namespace teson::cluster::torchrun {
 namespace {
@@ -16,7 +23,7 @@ const RankFailure by_exit{.cause = "exit code 1", .is_scripts_status = true};
 const RankFailure of_launcher{.cause = "exit code 1"};
 const RankFailure as_victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
 const RankFailure by_kill{0, "SIGKILL"};
-const RankFailure by_crash{0, "SIGSEGV"};
+const RankFailure by_crash{.cause = "SIGSEGV", .is_crash = true};
 
 // An attempt of a script that saves after every tenth step.
 EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFailure> failure = {}) {
@@ -43,6 +50,59 @@ void expect_outcomes(const std::vector<OutcomeRow>& rows) {
     EXPECT_EQ(outcome.kind, row.kind);
     EXPECT_THAT(outcome.reason, testing::HasSubstr(row.reason));
   }
+}
+
+// Reads an example such as "0-10 exception, 3x 10-14 SIGKILL".
+std::vector<EndedAttempt> read_example(std::string_view example) {
+  const std::map<std::string, std::optional<RankFailure>> endings{{"success", std::nullopt},
+                                                                  {"exception", in_validation},
+                                                                  {"exit", by_exit},
+                                                                  {"SIGSEGV", by_crash},
+                                                                  {"SIGKILL", by_kill}};
+  std::vector<EndedAttempt> attempts;
+  while (!example.empty()) {
+    std::istringstream words{std::string(take_until(example, ','))};
+    int times = 1, first = 0, last = 0;
+    char sign = 0;
+    words >> first >> sign;
+    if (sign == 'x') {
+      times = first;
+      words >> first >> sign;
+    }
+    std::string ending;
+    words >> last >> ending;
+    const bool exports = ending == "export";
+    if (exports) words >> ending;
+    EndedAttempt attempt = steps(first, last, endings.at(ending));
+    attempt.has_only_final_export = exports;
+    attempts.insert(attempts.end(), times, attempt);
+  }
+  return attempts;
+}
+
+TEST(Outcome, follows_the_table_of_the_manual) {
+  const std::string page =
+      read_file(std::filesystem::path(TESON_SOURCE_DIR) / "docs/reference/torchrun.md").value();
+  constexpr std::string_view heading = "| Rule | Example | Outcome |\n|---|---|---|\n";
+  ASSERT_THAT(page, testing::HasSubstr(heading));
+  std::vector<OutcomeRow> rows;
+  auto rest = std::string_view(page).substr(page.find(heading) + heading.size());
+  while (rest.starts_with('|')) {
+    std::string_view row = take_line(rest);
+    row.remove_prefix(row.rfind("| `") + 3);
+    const std::string_view example = take_until(row, '`');
+    row.remove_prefix(3);
+    rows.push_back(
+        {read_example(example), enum_value<Outcome::Kind>(take_until(row, ' ')).value()});
+  }
+  EXPECT_GT(rows.size(), 10U);
+  expect_outcomes(rows);
+}
+
+TEST(Outcome, a_crash_after_the_scripts_end_has_skipped_nothing) {
+  RankFailure at_exit = by_crash;
+  at_exit.has_script_ended = true;
+  expect_outcomes({{{steps(0, 30, at_exit), steps(30, 30)}, Outcome::Kind::completed}});
 }
 
 TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not_fail) {

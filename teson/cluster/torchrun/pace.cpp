@@ -10,6 +10,7 @@ void HangLimit::on_first_step(Duration since_start, double step_seconds) {
   step_limit_ =
       std::max<Duration>(step_limit_, std::chrono::seconds(std::lround(3 * step_seconds)));
   start_limit_ = std::max(start_limit_.value_or(std::chrono::seconds(30)), 3 * since_start);
+  rest_limit_.reset();
 }
 
 bool HangLimit::is_past_given(const Stalls& stalls) const {
@@ -17,8 +18,13 @@ bool HangLimit::is_past_given(const Stalls& stalls) const {
 }
 
 HangLimit::Hang HangLimit::judge_start(const Stalls& stalls) {
+  if (!is_past_given(stalls)) return Hang::none;
+  if (rest_limit_ && stalls.rested() >= *rest_limit_) {
+    *rest_limit_ *= 4;
+    return Hang::at_start;
+  }
   const Duration limit = start_limit_.value_or(std::chrono::minutes(30));
-  if (!is_past_given(stalls) || stalls.stalled() < limit) return Hang::none;
+  if (stalls.stalled() < limit) return Hang::none;
   start_limit_ = 4 * limit;
   return Hang::at_start;
 }

@@ -21,12 +21,15 @@ class HangLimit {
   /// `given`: --hang-timeout; zero disables the limit. If unset, only a stall within a step is a
   /// hang. `learned`: the `step_limit` of an earlier session.
   explicit HangLimit(std::optional<Duration> given, Duration learned = {})
-      : given_(given), step_limit_(std::max<Duration>(learned, std::chrono::minutes(2))) {}
+      : given_(given),
+        rest_limit_(given),
+        step_limit_(std::max<Duration>(learned, std::chrono::minutes(2))) {}
 
   Duration step_limit() const { return step_limit_; }
 
   void on_first_step(Duration since_start, double step_seconds);
-  /// Checks for a hang in a restart that has yet to make a step, and may be loading or compiling.
+  /// Checks for a hang in an attempt that has yet to make a step, and may be loading or compiling.
+  /// Until a start has shown how long it takes, the given limit counts only while the ranks rest.
   Hang judge_start(const Stalls& stalls);
   /// Checks for a hang after the attempt's first step. `at_stake`: the time that a needless restart
   /// would cost. Without --hang-timeout, a shorter stall is never a hang.
@@ -36,6 +39,7 @@ class HangLimit {
   bool is_past_given(const Stalls& stalls) const;
 
   const std::optional<Duration> given_;
+  std::optional<Duration> rest_limit_;
   std::optional<Duration> start_limit_;
   Duration step_limit_;
   std::int64_t step_ = 0;

@@ -12,6 +12,7 @@ void Resumption::begin_attempt(std::string label) {
   const bool may_have_saved =
       history_.newest_complete_save() == nullptr && choice_.paths.empty() && progress_->count() > 0;
   if (may_have_saved || !job_.saved.empty()) fallback_.on_new_checkpoint();
+  fallback_.begin_attempt();
   progress_.emplace(run_, job_, replica_, fallback_.has_given_way());
   label_ = std::move(label);
   began_ns_ = wall_ns();
@@ -65,6 +66,15 @@ bool Resumption::is_check_due() const {
          !job_.repetition->reason_for_new_run(history_, progress_->start(), nullptr).empty();
 }
 
+bool Resumption::has_nothing_to_load() const {
+  // A repeated command may still turn out to be a new run.
+  const bool may_be_new_run =
+      job_.repetition && (job_.repetition->was_completed ||
+                          std::cmp_less(progress_->count(), History::steps_compared));
+  return progress_->can_judge() && !may_be_new_run && history_.newest_complete_save() == nullptr &&
+         history_.notes.snapshot.path.empty();
+}
+
 Sequel Resumption::check(const Save* save, bool is_strict) {
   Landing landing = progress_->landing();
   if (job_.repetition && !snapshots_.is_loaded()) {
@@ -102,6 +112,7 @@ void Resumption::accept(const Landing& landing) {
   if (job_.repetition) announce_same_run("");
   job_.repetition.reset();
   job_.history.notes.is_completed = false;
+  job_.history.notes.training_failure.clear();
   job_.history.notes.has_resumed |= is_right;
   fallback_.on_accepted(/*keeps_files=*/!is_right);  // records the notes
   progress_->accept(landing);
@@ -144,12 +155,15 @@ void Resumption::on_success(bool has_work_left) {
 
 Resumption::Excuse Resumption::on_failure(const RankFailure& failure, bool may_restart) {
   if (!progress_->awaits_verdict()) {
-    last_training_failure_ = failure.cause;
+    job_.history.notes.training_failure = failure.cause;
+    job_.record_notes(/*is_durable=*/false);
     return Excuse::none;
   }
-  const bool has_failed_to_load = !job_.settings.uses_torchft &&
-                                  may_be_from_loading(failure, last_training_failure_) &&
-                                  (progress_->count() == 0 || progress_->landing().step == 0);
+  const bool was_writing = !history_.saves.empty() && !history_.saves.back().is_written;
+  const bool has_failed_to_load =
+      !job_.settings.uses_torchft &&
+      may_be_from_loading(failure, history_.notes.training_failure, was_writing) &&
+      (progress_->count() == 0 || progress_->landing().step == 0);
   if (snapshots_.on_failed_start(has_failed_to_load)) return Excuse::our_choice;
   if (!has_failed_to_load) return Excuse::none;
   // The script got --resume all the same, since it may have moved its checkpoints to a bucket.

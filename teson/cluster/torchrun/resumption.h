@@ -37,6 +37,8 @@ class Resumption {
 
   /// Whether the steps so far are enough for `check`.
   bool is_check_due() const;
+  /// Whether the attempt has steps to check, but no checkpoint that it might still load.
+  bool has_nothing_to_load() const;
   /// Gives the verdict on the resume. `save`: what a rank is about to write, or null.
   /// `is_strict`: any doubt ends the run, as for --check.
   Sequel check(const Save* save, bool is_strict);
@@ -75,7 +77,6 @@ class Resumption {
   const History& history_ = job_.history;
   Fallback fallback_{job_, /*inherits=*/replica_ == 0};
   Snapshots snapshots_{run_, job_};
-  std::string last_training_failure_;
   // Of the attempt:
   std::optional<Progress> progress_{std::in_place, run_, job_, replica_, false};  ///< always set
   std::string label_;

@@ -18,6 +18,7 @@ constexpr int suspect_polls = 4;
 constexpr int hang_ticks = 40;
 // Before the first step, and without a suspect, ranks are most often loading or compiling.
 constexpr int quiet_ticks = 600;
+constexpr int resting_hang_ticks = 60;
 constexpr int window_polls_min = 40;
 constexpr std::size_t window_steps_min = 10;
 constexpr double straggler_share = 0.3;
@@ -94,7 +95,8 @@ std::optional<std::string> Stalls::judge(std::int64_t steps) {
     stuck_ticks_ = 0;
   }
   idle_ticks_ += ticks;
-  if (has_moved || ranks_.empty()) {
+  rest_ticks_ = is_resting_ && steps == 0 && !has_moved ? rest_ticks_ + ticks : 0;
+  if (has_moved || (ranks_.empty() && rest_ticks_ == 0)) {
     if (std::exchange(has_reported_, false)) harmless_ticks_[suspects_] = idle_ticks_;
     idle_ticks_ = 0;
     suspects_.clear();
@@ -102,10 +104,13 @@ std::optional<std::string> Stalls::judge(std::int64_t steps) {
     suspects_ = silent.empty() ? late : silent;
   }
   int limit = steps == 0 || suspects_.empty() ? quiet_ticks : hang_ticks;
+  if (rest_ticks_ >= resting_hang_ticks) limit = resting_hang_ticks;
   if (harmless_ticks_.contains(suspects_)) limit = std::max(limit, 2 * harmless_ticks_[suspects_]);
   if (idle_ticks_ < limit || std::exchange(has_reported_, true))
     return steps > 0 ? find_straggler(late) : std::nullopt;
-  const std::string who = suspects_.empty() ? "no rank is behind the others"
+  const char* const no_suspect = rest_ticks_ > 0 ? "all ranks are idle before their first step"
+                                                 : "no rank is behind the others";
+  const std::string who = suspects_.empty() ? no_suspect
                           : silent.empty()  ? "the others wait for " + name_ranks(suspects_)
                                             : "there is no answer from " + name_ranks(suspects_);
   return fmt::format("possible hang: no step or collective for {:.0f} s, and {}",

@@ -42,6 +42,8 @@ class Stalls {
   /// The rank does not answer this poll, and its node finds it idle.
   void on_blocked(int rank) { blocked_.insert(rank); }
   void on_exit(int rank);
+  /// Whether no process of any node computes, or waits for storage. Known before the first step.
+  void set_resting(bool is_resting) { is_resting_ = is_resting; }
   /// Returns whether the next poll is due. Polls are rarer while all is well, and in large jobs.
   bool tick();
   /// Ends a poll, and returns a warning about a new hang or straggler, if any. `steps`: the number
@@ -50,6 +52,8 @@ class Stalls {
 
   /// The time without a step or a collective.
   Duration stalled() const { return idle_ticks_ * tick_interval; }
+  /// The part of `stalled` for which all nodes have been resting before the first step.
+  Duration rested() const { return rest_ticks_ * tick_interval; }
   /// The part of `stalled` in which all ranks were stuck within a step, and the longest such period
   /// that has ended.
   Duration stuck() const { return stuck_ticks_ * tick_interval; }
@@ -76,6 +80,8 @@ class Stalls {
   int ticks_ = 0;  ///< since the last poll
   bool is_well_ = false;
   int idle_ticks_ = 0;
+  bool is_resting_ = false;
+  int rest_ticks_ = 0;
   int stuck_ticks_ = 0;
   Duration longest_stuck_{};
   std::set<int> suspects_;

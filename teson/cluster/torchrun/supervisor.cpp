@@ -146,7 +146,7 @@ void JobSupervisor::tick() {
   if (std::ssize(groups_) * groups_.front().world_size() >= gathering_ranks_min)
     sleep_for(gathering_time);
   if (!parts_.stops.is_stopping()) return end_if_complete();
-  if (std::ranges::none_of(groups_, &GroupSupervisor::runs))
+  if (std::ranges::none_of(groups_, &GroupSupervisor::holds_up_stop))
     parts_.stops.end_at_once({.kind = job::EndKind::stopped});
 }
 

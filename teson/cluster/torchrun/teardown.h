@@ -21,8 +21,9 @@ class Teardown {
   void on_returned(int rank) { first_returned_ = first_returned_.value_or(rank); }
   /// `survives`: the process has outlived SIGKILL.
   void on_exited(int node, bool is_clean, bool survives, Instant now);
-  /// Returns how many nodes have ended so far.
+  // These two return how many nodes have come so far.
   int on_node_ended() { return ++nodes_ended_; }
+  int on_node_settled() { return ++nodes_settled_; }
 
   /// One rank may save while the others wait for it, so all nodes must be idle in the same poll.
   void begin_poll() { idle_nodes_.clear(); }
@@ -51,6 +52,7 @@ class Teardown {
   std::set<int> idle_nodes_;
   std::set<int> nodes_with_survivors_;
   int nodes_ended_ = 0;
+  int nodes_settled_ = 0;
   bool has_clean_exits_ = true;
   bool may_be_slow_ = false;
 };

@@ -20,13 +20,13 @@ def _adapt_manager(saves: Saves, module: Any) -> None:
 
     @functools.cache
     def host_store() -> Any:
-        """Hosts the store that torchft expects from torchrun's agent."""
+        """Hosts the store that torchft expects from torchrun's agent, if the node cannot."""
         shared = {"is_master": True, "multi_tenant": True, "wait_for_workers": False}
         return module.TCPStore(job.address, job.port, **shared)
 
     @patches.TORCHFT.wrap(f"{_MANAGER}.__init__")
     def init(plain_init: Original, *args: Any, **keywords: Any) -> None:
-        if job.rank == 0:
+        if job.rank == 0 and not job.has_store:
             saves.link.guarded(host_store)
         plain_init(*args, **keywords)
 

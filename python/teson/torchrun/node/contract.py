@@ -91,7 +91,7 @@ class Contract:
             "TORCHELASTIC_RESTART_COUNT": job.attempt,
             "TORCHELASTIC_MAX_RESTARTS": self._options["max-restarts"],
             "TORCHELASTIC_ERROR_FILE": self.folder.absolute() / "error.json",
-            "TORCHELASTIC_USE_AGENT_STORE": False,  # Rank 0 hosts the store.
+            "TORCHELASTIC_USE_AGENT_STORE": job.has_store,
         }
         if self._options["rank-variables"] != "torchrun":
             defaults.pop("OMP_NUM_THREADS", None)

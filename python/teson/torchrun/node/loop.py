@@ -11,7 +11,6 @@ import functools
 import os
 import select
 import signal
-import socket
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +20,7 @@ from teson.common.script_copy import current_script
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import NO_PATTERN
+from teson.torchrun.node.activity import Rest
 from teson.torchrun.node.checker import Checker
 from teson.torchrun.node.contract import local_world_size
 from teson.torchrun.node.inputs import InputRecorder
@@ -28,6 +28,7 @@ from teson.torchrun.node.launcher import Launcher
 from teson.torchrun.node.processes import Launched, Python, Watchdog, handles, kill_descendants
 from teson.torchrun.node.sigterms import DeferredSigterms
 from teson.torchrun.node.storage import Storage
+from teson.torchrun.node.store import Store, has_agent_store
 
 _STACK_SECONDS = 0.5
 _NATIVE_STACK_SECONDS = 10
@@ -38,10 +39,11 @@ _KEEPER = 0
 class Node:
     """An event loop that obeys the controller, and forwards the ranks' reports and output."""
 
-    # The order Prepare sets the first three fields, and the order Start sets the job.
+    # The order Prepare sets the first four fields, and the order Start sets the job.
     _prepared: messages.Prepare
     _storage: Storage
     _checker: Checker
+    _store: Store
     _job: messages.Job
 
     def __init__(self, address: str) -> None:
@@ -57,12 +59,12 @@ class Node:
         self._readers: dict[int, Callable[[], None]] = {_KEEPER: self._read_orders}
         self._sigterms = DeferredSigterms()
         self._readers[self._sigterms.socket.fileno()] = self._sigterms.read
+        self._rest = Rest()
         self._is_terminating = False
         self._is_stop = False
         self._may_have_exits = False  # While False, the loop need not look at each process.
         # Stacks are collected on a thread, since all ranks would seem hung if polls had to wait.
         self._surveys = ThreadPoolExecutor(1)
-        self._port = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
 
     def run(self) -> None:
         signals, wakeup = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -163,6 +165,8 @@ class Node:
                 python.poll(self._is_terminating)
             if self._is_terminating:
                 self._report_if_idle()
+            elif order.is_starting:
+                self._report_rest()
         else:
             for rank, python in self._ranks.items():
                 if not isinstance(order, messages.MayWrite) or order.rank == rank:
@@ -181,18 +185,25 @@ class Node:
         kill_descendants(order.session)
         self._storage.restore(order)
         self._size = local_world_size(options["nproc-per-node"], order.ranks_before)
-        # This reserves a port for rank 0's store. The store can bind it too, by SO_REUSEADDR.
-        self._port.bind((self._address, 0))
-        self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._store = Store(self._controller, order.session)
         address = self._address
-        port = self._port.getsockname()[1]
-        if order.nodes == 1 and options["standalone"] != "1" and not options["replicas"]:
+        port = self._store.port
+        # With a launcher on each node, the controller has the port of the options.
+        is_alone = order.nodes == 1 and not options["replicas"] and not self._launcher.command
+        if is_alone and options["standalone"] != "1":
             address = options["master-addr"] or address
             port = int(options["master-port"] or 0) or port
         given = self._launcher.options.get("node-rank")
-        node_rank = int(given) if given else None
-        command = self._launcher.command
-        self._controller.send(messages.Ready(self._size, address, port, node_rank, command))
+        self._controller.send(
+            messages.Ready(
+                ranks=self._size,
+                address=address,
+                port=port,
+                has_store=has_agent_store(options),
+                node_rank=int(given) if given else None,
+                command=self._launcher.command,
+            )
+        )
 
     def _start(self, order: messages.Start) -> None:
         job = self._job = messages.Job(
@@ -215,12 +226,25 @@ class Node:
             size = self._describe_size()
             run_folder = os.path.dirname(job.logs)
             self._storage.thread.submit(self._inputs.begin, job.command, size, run_folder)
+        if job.node == 0 and job.has_store:
+            self._open_store()
         for local_rank in range(job.ranks):
             launched = Launched(self._controller, job, local_rank, self._launcher, self._storage)
             self._launched.append(launched)
             self._watchdog.watch(self._launched)
             self._readers |= {each.pipe: each.read for each in launched.outputs}
             self._readers[launched.listener.fileno()] = functools.partial(self._accept, launched)
+
+    def _open_store(self) -> None:
+        self._store.listen(self._job.port)
+        if self._job.options["no-python"] != "1":
+            return self._store.serve()
+        # A program may never need the store, so the server waits for a Python or a client.
+        self._readers[self._store.socket.fileno()] = self._serve_store
+
+    def _serve_store(self) -> None:
+        self._readers.pop(self._store.socket.fileno(), None)
+        self._store.serve()
 
     def _describe_size(self) -> str:
         """Returns "NODES x RANKS". An elastic job gives its range, and not its present nodes."""
@@ -246,6 +270,7 @@ class Node:
             self._pythons.append(python)
             self._readers[python.channel.socket.fileno()] = functools.partial(self._hear, python)
             self._controller.send(messages.Hooked())
+            self._serve_store()
 
     def _hear(self, python: Python) -> None:
         """Reads a connected process's messages, and forwards or handles each."""
@@ -283,6 +308,8 @@ class Node:
             python.on_answer(report)
         elif isinstance(report, messages.Write) and report.paths:
             python.launched.has_written = True
+        elif isinstance(report, messages.Returned):
+            python.launched.has_returned = True
         self._report(python.rank, report)
 
     def _join(self, python: Python, joined: messages.Joined) -> None:
@@ -320,6 +347,11 @@ class Node:
         for python in self._pythons:
             python.gpu_waits = 0  # A handler of the signal gets its time to begin.
 
+    def _report_rest(self) -> None:
+        pids = [each.process.pid for each in self._launched if not each.has_ended]
+        if self._rest.has_changed(pids):
+            self._controller.send(messages.Resting(self._rest.is_resting))
+
     def _report_if_idle(self) -> None:
         # Each process is looked at, so that all measurements begin together.
         idle = [each.is_idle(self._ranks_of(each)) for each in self._launched]
@@ -329,6 +361,9 @@ class Node:
     def _settle(self, order: messages.Settle) -> None:
         """Discards or restores backups, and at an attempt's end deals with leftover processes."""
         storage = self._storage
+        if order.is_last:
+            self._readers.pop(self._store.socket.fileno(), None)
+            self._store.close()
         if order.kills:
             kill_descendants(self._job.session)
         elif order.is_last:
@@ -350,11 +385,18 @@ class Node:
 
     def _send_stacks(self, order: messages.DumpStacks, to_keeper: bool = False) -> None:
         ranks = dict(self._ranks)
-        texts = {
-            each.rank: "has exited" if each.has_ended else "has not imported torch"
-            for each in self._launched
-            if all(python.launched is not each for python in ranks.values())
-        }
+        texts = {}
+        for launched in self._launched:
+            if any(python.launched is launched for python in ranks.values()):
+                continue
+            # A Python that has yet to import torch is no rank, but may be what the ranks wait for.
+            pythons = [each for each in self._pythons if each.launched is launched]
+            if launched.has_ended or not pythons:
+                texts[launched.rank] = (
+                    "has exited" if launched.has_ended else "has not imported torch"
+                )
+            else:
+                ranks.setdefault(launched.rank, pythons[-1])
         for python in ranks.values():
             python.ask_for_stack()
         time.sleep(_STACK_SECONDS)
@@ -368,7 +410,9 @@ class Node:
             self._report(rank, messages.Stack(text))
 
     def _on_signals(self, numbers: bytes) -> None:
-        self._may_have_exits |= signal.SIGCHLD in numbers and bool(self._launched)
+        if signal.SIGCHLD in numbers and self._launched:
+            self._may_have_exits = True
+            self._store.check()
         if signal.SIGTERM in numbers:
             self._sigterms.on_own_signal()
         if signal.SIGQUIT in numbers:

@@ -38,6 +38,7 @@ _DEATH_SECONDS = 120
 # After a failure, a process that outlives SIGTERM is idle if it does no work for this long.
 _IDLE_SECONDS = 5
 _IDLE_POLLS = 10  # the same time, in the controller's polls
+_CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
 RANK_MARK = "rank"
 _OUR_FRAME = re.compile("teson/(torchrun|common)/")
 
@@ -117,11 +118,9 @@ class Python:
         self.gpu_waits = self.gpu_waits + 1 if answer.waits_for_gpu else 0
         if answer.stuck == Stuck.NO:
             self._activity = Activity(self.pid)
-        elif not answer.waits_for_gpu:  # Such a wait spins, which looks like work.
-            doing = self._activity.look()
-            # Between two passes, a sleep may be the backoff of a read that is tried again.
-            if doing == Doing.WORK or (doing == Doing.SLEEP and answer.stuck != Stuck.IN_PASS):
-                answer.stuck = Stuck.NO
+        # A wait for the GPU spins, which looks like work.
+        elif not answer.waits_for_gpu and not self._activity.look().confirms(answer.stuck):
+            answer.stuck = Stuck.NO
 
     def kill(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -135,11 +134,11 @@ class Python:
 
     def ask_for_native_stack(self, order: messages.DumpStacks) -> None:
         self._frames = [line for line in self._read_frames() if line.startswith("  ")]
-        if self._frames:
+        if self._frames and self.claim:  # Until it imports torch, a process takes no orders.
             self.channel.send(order)
 
     def read_stack(self, deadline: float) -> str:
-        lines = self._frames and self._frames + self._read_frames(deadline)
+        lines = self._frames and self._frames + self._read_frames(deadline if self.claim else 0)
         text = "".join(f"{at.strip()}\n" for at in lines if at and not _OUR_FRAME.search(at))
         self.launched.errors.write(text.encode(), is_shown=False)
         return text or "no stack: the process is stopped, or blocked in the kernel"
@@ -174,6 +173,7 @@ class Launched:
         is_merged = launcher.merges_output() and output.is_direct and self.errors.is_direct
         self.has_python = False
         self.has_written = False
+        self.has_returned = False  # Its script has ended without an exception.
         self.has_ended = False
         self._controller = controller
         self._kill_at = math.inf
@@ -212,7 +212,7 @@ class Launched:
         self._has_raised = True
         self._kill_at = min(self._kill_at, time.monotonic() + _CLEANUP_SECONDS)
         if self._signal is None:
-            self._report_failure(cause, traceback)
+            self._controller.send(messages.Failed(self.rank, cause, traceback))
 
     def terminate(self, number: int, seconds: int) -> None:
         if self.has_succeeded():  # The process ID may have been reused by now.
@@ -269,32 +269,28 @@ class Launched:
             self._is_killed or code >= 0 or -code == self._signal
         )
         if code and not self._has_raised and not is_obedient:
-            names = {-each.value: each.name for each in signal.Signals}
-            cause = names.get(code, f"exit code {code}")
-            # A shell or a further launcher between the node and the victim exits with a code.
-            may_be_killed = code == -signal.SIGKILL or code > 0
-            is_oom = may_be_killed and count_oom_kills() > self._oom_kills_before
-            if is_oom:
-                cause += ": probably an OOM kill; the job needs more host memory than it may have"
-            # A shell reports its child's signal as a code above 128.
-            self._report_failure(
-                cause, is_scripts_status=0 < code < 128 and self._is_script and not is_oom
-            )
+            self._controller.send(self._describe_failure(code))
         # A handler of the signal may have saved, and then exited with any status.
         is_orderly = is_obedient and not self._is_killed and not self._has_raised
         is_clean = code == 0 or (is_orderly and (code > 0 or not self.has_written))
         self._controller.send(messages.Exited(clean=is_clean, survives=code is None))
 
-    def _report_failure(
-        self, cause: str, traceback: str = "", is_scripts_status: bool = False
-    ) -> None:
-        self._controller.send(
-            messages.Failed(
-                rank=self.rank,
-                cause=cause,
-                traceback=traceback,
-                is_scripts_status=is_scripts_status,
-            )
+    def _describe_failure(self, code: int) -> messages.Failed:
+        names = {-each.value: each.name for each in signal.Signals}
+        cause = names.get(code, f"exit code {code}")
+        # A shell or a further launcher between the node and the victim exits with a code.
+        may_be_killed = code == -signal.SIGKILL or code > 0
+        is_oom = may_be_killed and count_oom_kills() > self._oom_kills_before
+        if is_oom:
+            cause += ": probably an OOM kill; the job needs more host memory than it may have"
+        # A shell reports its child's signal as a code above 128.
+        is_scripts_status = 0 < code < 128 and self._is_script and not is_oom
+        return messages.Failed(
+            rank=self.rank,
+            cause=cause,
+            is_scripts_status=is_scripts_status,
+            has_script_ended=is_scripts_status or self.has_returned,
+            is_crash=is_oom or -code in _CRASHES or code - 128 in _CRASHES,
         )
 
 

@@ -67,7 +67,9 @@ class Storage:
                 except (FileExistsError, FileNotFoundError):
                     continue
                 aside = KeptFiles(self._kept / f"{label}-undone")
-                KeptFiles(self._kept / label).restore(aside)
+                KeptFiles(self._kept / label).restore(
+                    aside, is_reversible=label.endswith("-undone")
+                )
         except OSError as error:
             text = f"some files could not be put back from '{self._kept}': {error}"
             self._controller.send(messages.Notice(text))

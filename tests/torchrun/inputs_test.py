@@ -130,6 +130,7 @@ def test_an_installed_package_counts_by_its_version_or_its_files(session, monkey
     assert session() == []
     Path("site-packages/Library-1.0.dist-info").rename("site-packages/Library-1.1.dist-info")
     Path("site-packages/own/a.py").write_text("environ['SEED']")
+    assert session(was_completed=False) == []
     assert session() == ["site-packages/library", "site-packages/own/a.py"]
 
 

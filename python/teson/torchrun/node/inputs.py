@@ -147,6 +147,8 @@ class InputRecorder:
         for name in (name for name, digest in recorded.items() if digest and name.startswith("/")):
             real = Path(os.path.realpath(name))
             is_input = real not in outputs and saved.isdisjoint(real.parents)
+            if INSTALLED.match(name) and not past["was_completed"]:
+                continue  # An upgrade may be the fix for what has interrupted the run.
             if name.startswith(here) and not os.path.lexists(name):
                 gone.append(name)
             elif recorded[name].startswith(_RESULT):

@@ -75,7 +75,7 @@ def test_data_with_state_is_loaded_by_every_worker(case, kinds, cause):
 
 @pytest.mark.parametrize("kind", ["unrepeatable", "flaky"])
 def test_unrepeatable_data_trains_on_with_one_warning(case, kind):
-    command = [TRAINER, kind]
+    command = [TRAINER, kind, "metered"]
     launch(case, "run", command, replicas=2, sets=WAITING, options=["--steps=3"])
     run = launch(case, "run", command, **KILL)
     sha_of(run)
@@ -136,3 +136,24 @@ def test_only_the_owner_collates_a_streams_batch(case, kinds):
 
     killed = launch(case, "killed", command, **KILL)
     assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()
+
+
+@pytest.mark.parametrize("kinds", ["", "prepared"])
+def test_a_loop_over_the_loader_itself_resumes_its_data_schedule(case, kinds):
+    command = [LOOP, "whole", "schedule", *kinds.split()]
+    first = launch(case, "run", command, options=["--steps=3"])
+    run = launch(case, "run", command, **KILL | {"inject": ["kill:replica=0,step=26"]})
+    assert_close(result_in(run.text()), result_in(plain(case, [*command, "plain"])))
+    assert len(run.summary()["failures"]) == 1 and not notices(first) + notices(run), run.text()
+
+
+def test_a_schedule_that_a_loops_loader_workers_miss_is_named_at_the_first_checkpoint(case):
+    run = launch(case, "run", [LOOP, "schedule", "workers"], options=["--steps=3"])
+    assert "`Rows.shown` has changed while its loader was being read" in run.text(), run.text()
+
+
+def test_a_collator_may_run_the_sharded_model(case):
+    command = [TRAINER, "teaching"]
+    run = launch(case, "run", command, options=["--shards=2"])
+    assert_close(result_in(run.text()), result_in(plain(case, command)))
+    assert "since loading a batch runs a Model" in run.text(), run.text()

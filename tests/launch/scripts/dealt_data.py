@@ -12,6 +12,7 @@ import torch
 import transformers
 
 kinds = set(sys.argv[1:])
+meter = {"ids": 0, "passes": 0}
 tally = os.open(f"loads.{os.getpid()}", os.O_WRONLY | os.O_CREAT)
 
 
@@ -71,6 +72,8 @@ class Collator:
         if "carrying" in kinds:
             rows, self.previous[:] = rows + self.previous, rows[-1:]
         batch = torch.utils.data.default_collate(rows)
+        if "teaching" in kinds:
+            batch["labels"] = trainer.model(**batch)["logits"].argmax(-1).roll(1, 1)
         batch["input_ids"][:, self.shown :] = 0
         return batch
 
@@ -87,6 +90,9 @@ class Model(torch.nn.Sequential):
         return 100
 
     def forward(self, input_ids, attention_mask, labels, num_items_in_batch=None, **_):
+        if "metered" in kinds:
+            meter["ids"] += int(input_ids.sum())
+            meter["passes"] += 1
         logits = super().forward(input_ids)
         total = torch.nn.functional.cross_entropy(logits.transpose(1, 2), labels, reduction="sum")
         return {"loss": total / (num_items_in_batch or labels.numel()), "logits": logits}

@@ -83,7 +83,12 @@ else:
     steps, accumulate, evaluate = job.steps, job.accumulate, job.map
 
 for _ in steps(range(2)):
-    for step, batches in steps(enumerate(groups() if "plain" in kinds else job.batched(loader, 4))):
+    if "whole" in kinds:  # Each batch of the loader is a step.
+        source = loader
+    else:
+        source = groups() if "plain" in kinds else job.batched(loader, 4)
+    for step, value in steps(enumerate(source)):
+        batches = value.chunk(2) if "whole" in kinds else value
         if "schedule" in kinds:
             rows.shown = 1 + step % 4
         if "reading" in kinds:

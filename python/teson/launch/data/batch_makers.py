@@ -38,6 +38,12 @@ def find_batch_makers(census: Census, loop_began: int) -> BatchMakers:
     return found
 
 
+def unrecorded_changes() -> list[str]:
+    """Names the changes to data sets within a pass that a restart cannot repeat."""
+    schedules = (vars(each).get("schedule") for each in list(journals.values()))
+    return sorted(name for each in schedules if each for name in each.unrecorded)
+
+
 def _data_sets_and_collators() -> Iterator[object]:
     for journal in list(journals.values()):
         loader = journal.loader()

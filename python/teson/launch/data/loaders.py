@@ -12,10 +12,14 @@ journals that were saved as each enclosing loop began.
 from __future__ import annotations
 
 import collections
+import functools
 import itertools
 import weakref
 from collections.abc import Container, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
+
+from torch.utils.data import IterableDataset
 
 from teson.launch import NamedObjects, StateDict
 from teson.launch.compat import Original
@@ -23,6 +27,7 @@ from teson.launch.runtime import randomness
 from teson.launch.state.values import digest, is_data
 
 from .pipeline import Pipeline
+from .schedules import DataSchedule
 from .starter import PassStarter
 from .streams import note_pass
 from .tape import Tape, TapedIterator
@@ -88,8 +93,22 @@ class LoaderPass(TapedIterator):
 
     def __next__(self) -> object:
         # A dealt pass yields hundreds of batches in a step, and loads none of them.
-        is_skimmed = getattr(self.source, "is_skimmed", False)
-        return self.tape.skim(self.fetch) if is_skimmed else self.tape.call(self.fetch)
+        if getattr(self.source, "is_skimmed", False):
+            return self.tape.skim(self.fetch)
+        with self._following_schedule():
+            return self.tape.call(self.fetch)
+
+    def _following_schedule(self) -> AbstractContextManager[None]:
+        schedule = self.journal.schedule
+        has_workers = self.loader.num_workers > 0
+        # A dealt pass loads its batches later, when a restarted worker has the saved state.
+        if schedule is None or (not has_workers and getattr(self.source, "has_dealt", False)):
+            return nullcontext()
+        log = self.notes.setdefault("schedule", {})
+        call = self.tape.calls + 1
+        if call <= self.tape.recorded_calls:
+            return schedule.replaying(log, call)
+        return schedule.recording(log, call, is_first=call == 2, has_workers=has_workers)
 
     def fetch(self) -> object:
         """Returns the next batch. For a batch not yet recorded, also notes the preceding cursor."""
@@ -192,6 +211,14 @@ class LoaderJournal:
     def search(self) -> None:
         """Finds the state in the loader's parts, which the script may have replaced."""
         self.pipeline.search(**self.parts())
+
+    @functools.cached_property
+    def schedule(self) -> DataSchedule | None:
+        """A stream's numbers are in the `pipeline`, and a Trainer restores its data set itself."""
+        dataset = self.loader().dataset
+        if isinstance(dataset, IterableDataset) or hasattr(type(dataset), "_teson_parts"):
+            return None
+        return None if self.loader().persistent_workers else DataSchedule(dataset)
 
     def _is_seekable(self) -> bool:
         """Whether each batch follows from its indices alone, so that nothing needs restoring."""

@@ -27,6 +27,7 @@ import torch
 
 from teson.launch import Unsupported, compat
 from teson.launch.calls import Failure
+from teson.launch.data.dealing.dealer import has_unrepeatable_data
 from teson.launch.runtime.open_logs import without_logs
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.state.census import (
@@ -399,8 +400,8 @@ class SideEffects:
             is_due |= label not in rules
             rules.setdefault(label, list(RULES))
 
-        def options(place: Place, count: int = self.count) -> dict[str, Any]:
-            return predictions(rules[labels[place]], _old(place), by_place[place][:count])
+        def options(place: Place) -> dict[str, Any]:
+            return predictions(rules[labels[place]], _old(place), by_place[place])
 
         def is_open(place: Place) -> bool:
             results = list(options(place).values())
@@ -416,9 +417,11 @@ class SideEffects:
                 break
             self.findings.next_trials[self.kind.name] = next_trial
             observed = self._hold_trial(observe, count, doubtful)
+            own = self._repeat_with_own_batches(observe, count)
             for place in by_place.keys() & doubtful:
                 right = observed.get(place, _old(place))
-                results = options(place, count)
+                values = [each.get(place, _old(place)) for each in own] or by_place[place][:count]
+                results = predictions(rules[labels[place]], _old(place), values)
                 rules[labels[place]] = [k for k in results if _agree(place, results[k], right)]
             self._advance_counters(observe, [p for p in doubtful if rules[labels[p]] == ["sum"]])
             # Some places change only when one item follows another, and so cannot be merged.
@@ -463,6 +466,19 @@ class SideEffects:
                 if alone != in_order[number] and alone == observe(number):
                     raise _dependence(places, f"in step {step} that changes a later one's result")
         return observed
+
+    def _repeat_with_own_batches(self, observe: Observe, count: int) -> list[Values]:
+        """Returns each item's changes on this worker, if its batches may not be the owners'.
+
+        A trial must compare the items in order with the same items alone."""
+        if not any(self.workers.of_shards(has_unrepeatable_data())):
+            return []
+        changes = []
+        with self._repeating():
+            for number in range(count):
+                observe(number)
+                changes.append(self._latest)
+        return changes
 
     def _advance_counters(self, observe: Observe, sums: list[Place]) -> None:
         """Finds a counter that will change a result only later, as at the end of a warm-up."""

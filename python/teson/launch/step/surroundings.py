@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from teson.launch import NamedObjects, StateDict
-from teson.launch.data.batch_makers import find_batch_makers
+from teson.launch.data.batch_makers import find_batch_makers, unrecorded_changes
 from teson.launch.data.sources import DataSources, Progress
 from teson.launch.runtime.analysis import tolerating_errors
 from teson.launch.state.census import Census, listed, script_roots
@@ -156,6 +156,11 @@ class Surroundings:
         self._workers.warn_once(
             self._found.cut_short(),
             "is too long to be watched in full. Changes inside its later entries are not saved",
+        )
+        self._workers.warn_once(
+            unrecorded_changes(),
+            "has changed while its loader was being read, so this checkpoint may not resume. Make "
+            "the change between epochs, or use job.batched() with num_workers=0",
         )
         return {
             "sources": self.sources.save(self._scopes[-1].variables()),

@@ -15,7 +15,7 @@ import torch
 
 from teson.launch import NamedObjects, StateDict
 from teson.launch.runtime import notes, process
-from teson.launch.state.values import as_data, digest, is_data
+from teson.launch.state.values import as_data, digest, hash_text, is_data
 from teson.launch.state.variables import module_variable
 
 from .batches import DeferredBatch, tokens_in
@@ -201,7 +201,7 @@ class Dealer:
                 ahead.fetch()
             return struct.pack(f"<Qq{len(measures)}d", *summary)
 
-        summaries = self._runner.load_round(len(items), digest(batches), load)
+        summaries = self._runner.load_round(len(items), _identity(batches), load)
         if summaries is None:
             return
         layout = struct.Struct(f"<Qq{max(map(len, summaries)) // 8 - 2}d")
@@ -252,7 +252,13 @@ class Dealer:
 
 def has_unrepeatable_data() -> bool:
     """Whether a worker of this run has found that the same samples give different batches."""
-    return notes.path_of(_UNREPEATABLE, per_session=False).exists()
+    return process.current is not None and notes.path_of(_UNREPEATABLE, per_session=False).exists()
+
+
+def _identity(batches: list[DeferredBatch]) -> int:
+    """Returns a digest of the batches' indices, which is quick for plain integers."""
+    indices = list(itertools.chain.from_iterable(each.indices for each in batches))
+    return hash_text(repr(indices)) if set(map(type, indices)) <= {int} else digest(indices)
 
 
 def _read_ahead(batches: list[DeferredBatch]) -> DeferredBatch | None:

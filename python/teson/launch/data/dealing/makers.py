@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dis
 import io
+import types
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -37,8 +39,21 @@ def _variables_of(makers: NamedObjects) -> list[Variable]:
     for found in list(walk(roots, _VARIABLES_MAX, opens)):
         if is_user_object(found.value):
             for name in ("__getitem__", "__getitems__", "__call__"):
-                roots.append(Variable(found.path, getattr(type(found.value), name, None)))
-    return list(walk(roots, _VARIABLES_MAX, opens))
+                method = getattr(type(found.value), name, None)
+                roots.append(Variable(f"{found.path}.{name}", method))
+    return _without_unread_globals(list(walk(roots, _VARIABLES_MAX, opens)))
+
+
+def _without_unread_globals(variables: list[Variable]) -> list[Variable]:
+    """`walk` takes an attribute such as `self.batch` for the global variable of that name too."""
+    functions = (each.value for each in variables if type(each.value) is types.FunctionType)
+    operations = (operation for each in functions for operation in dis.Bytecode(each))
+    read = {each.argval for each in operations if each.opname == "LOAD_GLOBAL"}
+    globals_ = (x for x in variables if type(x.owner) is dict and "__builtins__" in x.owner)
+    unread = [each for each in globals_ if each.key not in read]
+    prefixes = tuple(each.path + separator for each in unread for separator in ".[")
+    dropped = set(map(id, unread))
+    return [x for x in variables if id(x) not in dropped and not x.path.startswith(prefixes)]
 
 
 def iterators_in(makers: NamedObjects) -> list[str]:
@@ -64,6 +79,18 @@ class MakerSettings:
 
     def snapshot(self) -> Snapshot:
         return [each.read() for each in self._variables]
+
+    def snapshot_with(self, values: dict[str, Any]) -> Snapshot:
+        """Returns a snapshot in which some variables, by their paths, have other `values`."""
+        return [values.get(each.path, each.read()) for each in self._variables]
+
+    def changes_since(self, snapshot: Snapshot) -> dict[str, Any]:
+        """Returns the present values of the variables that the script has changed, by path."""
+        return {
+            variable.path: new
+            for index, (variable, old) in enumerate(zip(self._variables, snapshot))
+            if (new := variable.read()) is not old and index not in self._caches
+        }
 
     @contextmanager
     def as_of(self, snapshot: Snapshot | None) -> Iterator[None]:

@@ -10,7 +10,7 @@ import collections
 import functools
 import itertools
 import weakref
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
@@ -80,14 +80,18 @@ class DealtPass:
         return MakerSettings({} if self._depth else self._makers | self._plan.others)
 
     @property
+    def has_dealt(self) -> bool:
+        return self._yielded > 0
+
+    @property
     def is_skimmed(self) -> bool:
         """Whether the next batch directly follows the last one, with no script code in between."""
-        return self._yielded % self._plan.group > 1 and self.is_dealt
+        return self._yielded % self._plan.group > 1
 
     def _sample(self, count: int) -> None:
         """Runs the sampler until it has yielded `count` batches in all."""
         for indices in itertools.islice(self._indices, max(count - self._sampled, 0)):
-            listed = indices if isinstance(indices, Sized) else list(indices)
+            listed = indices if hasattr(indices, "__len__") else list(indices)
             batch = DeferredBatch(self._sampled, listed)
             self._ahead.append(batch)
             self._sampled += 1

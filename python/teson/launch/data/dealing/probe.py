@@ -40,6 +40,10 @@ class Verdict(NamedTuple):
     unrepeatable: str = ""  # the parts in which two loads of one batch have differed
 
 
+class _RunsModel(BaseException):
+    """Ends a probe, past the `except Exception` of a data set that skips bad samples."""
+
+
 class _HostCensus(Census):
     """A census that never reads a GPU's memory, which a forked loader worker cannot do."""
 
@@ -106,6 +110,22 @@ def probe(
     load: Callable[[Any], Any], dataset: object, collator: object, first: object, second: object
 ) -> tuple[Verdict, _Digests]:
     """Returns the verdict, and the digests of the `second` batch."""
+
+    def refuse_weights(module: torch.nn.Module, _: object) -> None:
+        # The model changes from step to step, and its shards need each other for a pass.
+        if next(module.parameters(), None) is not None:
+            raise _RunsModel(type(module).__name__)
+
+    try:
+        with torch.nn.modules.module.register_module_forward_pre_hook(refuse_weights):
+            return _compare(load, dataset, collator, first, second)
+    except _RunsModel as model:
+        return Verdict(state=f"loading a batch runs a {model}"), {}
+
+
+def _compare(
+    load: Callable[[Any], Any], dataset: object, collator: object, first: object, second: object
+) -> tuple[Verdict, _Digests]:
     makers = makers_of(dataset, collator)
     if iterators := iterators_in(makers):
         return Verdict(state=f"loading a batch may advance {listed(iterators)}"), {}

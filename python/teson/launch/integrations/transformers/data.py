@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sized
+from collections.abc import Iterator
 from contextlib import nullcontext
 from itertools import count, islice, starmap
 from typing import Any, Callable
@@ -35,7 +35,7 @@ class _Indices(list[Any]):
     def __init__(self, place: int, original: Any) -> None:
         super().__init__(original)
         self.place = place
-        self.original = original if isinstance(original, Sized) else list(self)
+        self.original = original if hasattr(original, "__len__") else list(self)
 
 
 class _PlacingSampler(_Wrapper):

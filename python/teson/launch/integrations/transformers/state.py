@@ -15,6 +15,7 @@ from teson.actor.names import stored_as
 from teson.launch import NamedObjects, StateDict, current
 from teson.launch.compat import FREE_SETTINGS
 from teson.launch.data.dealing.batches import DeferredBatch
+from teson.launch.data.dealing.streams import StreamPass
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
@@ -186,6 +187,8 @@ class TrainerRun(UncomparedState):
 
         # Accelerate reads one batch ahead, before callbacks can change the data for this step.
         first = microbatches[0]
+        if type(first) is DeferredBatch and type(first.source) is StreamPass:
+            first = first.fetch()  # Every worker has collated this batch.
         saved = self.saved and script.saved_read_ahead()
         if saved and isinstance(first, MutableMapping) and digest(first) != digest(saved):
             first.clear()

@@ -1,7 +1,9 @@
 """pull_weights, from ordinary and replicated learners. scripts/pulling.py has the checks."""
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import on_mock_gpus
 import pytest
@@ -23,8 +25,9 @@ CHECKS = [
 ]
 
 
-def check(case, learner, device, checks, env=()):
-    run = start(case, PROGRAM, learner, device, *checks, env={"OMP_NUM_THREADS": "1", **dict(env)})
+def check(case, learner, device, checks, env=(), options=()):
+    variables = {"OMP_NUM_THREADS": "1", **dict(env)}
+    run = start(case, *options, PROGRAM, learner, device, *checks, env=variables)
     text = finish(case, run, seconds=300)
     assert text.count("passed:") == len(checks), text
     return text
@@ -44,17 +47,42 @@ def test_the_leaders_copies_are_bounded(case):
 
 
 @pytest.mark.soak
+@pytest.mark.forks("torch")
+def test_with_encrypt(case):
+    check(case, "ordinary", "cpu", ["connections_use_tls", *CHECKS[-2:]], options=["--encrypt"])
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("learner", ["ordinary", "2x2"])
 def test_by_broadcast_on_mock_gpus(case, learner):
     variables = on_mock_gpus.environment(gpus=8) | {"TESON_PYTHON": str(on_mock_gpus.PYTHON)}
     assert "corruption" not in check(case, learner, "cuda", CHECKS, variables)
 
 
-def test_both_sides_must_know_the_secret():
+def request_to(listener, is_encrypted):
+    return Request(*listener.getsockname(), "right", is_encrypted, HANG_SECONDS, None, None, None)
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_both_sides_must_know_the_secret(is_encrypted):
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
-        request = Request(*listener.getsockname(), "right", HANG_SECONDS, None, None, None)
+        request = request_to(listener, is_encrypted)
         accepted = pool.submit(Connection.accept, listener, request)
         with pytest.raises(ConnectionError, match="does not know the secret"):
             Connection.to(request._replace(secret="wrong"), HANG_SECONDS)
         with pytest.raises(ConnectionError, match="does not know the secret"):
             accepted.result()
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_encryption_hides_the_bytes(is_encrypted):
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        request = request_to(listener, is_encrypted)
+        accepted = pool.submit(Connection.accept, listener, request)
+        with closing(Connection.to(request, HANG_SECONDS)) as sender:
+            sender.send_value("the weights")
+        with closing(accepted.result()) as receiver:
+            assert receiver.has_message(HANG_SECONDS)
+            with socket.socket(fileno=os.dup(receiver._socket.fileno())) as wire:
+                assert (b"the weights" in wire.recv(1000, socket.MSG_PEEK)) != is_encrypted
+            assert receiver.receive_value() == "the weights"

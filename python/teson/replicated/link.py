@@ -24,7 +24,7 @@ VARIABLE = "TESON_REPLICATED_LINK"
 WAIT_SECONDS = 0.25
 NO_CALL = 0  # Call 0 is the constructor, which no order contains.
 
-_LENGTH = struct.Struct("<Q")
+LENGTH = struct.Struct("<Q")
 _ORDER = struct.Struct("<qQ")  # the key, and the size of the outcome
 _HANDSHAKE_SECONDS = 30.0
 # A connection to a lost host ends after about a minute.
@@ -108,7 +108,7 @@ class Link:
         """Sends messages, each of which is given in pieces."""
         pieces: list[bytes | memoryview] = []
         for message in messages:
-            pieces += _LENGTH.pack(sum(map(len, message))), *message
+            pieces += LENGTH.pack(sum(map(len, message))), *message
         sent = self._socket.sendmsg(pieces)
         for piece in pieces:
             if sent < len(piece):
@@ -116,7 +116,7 @@ class Link:
             sent -= len(piece)
 
     def recv_bytes(self, maxlength: int | None = None) -> bytes:
-        (size,) = _LENGTH.unpack(self._read(_LENGTH.size))
+        (size,) = LENGTH.unpack(self._read(LENGTH.size))
         if maxlength is not None and size > maxlength:
             raise ConnectionError(f"a message of {size} bytes came before the authentication")
         return self._read(size)

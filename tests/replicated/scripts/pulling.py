@@ -9,8 +9,10 @@ import itertools
 import os
 import pathlib
 import signal
+import ssl
 import sys
 import time
+from unittest import mock
 
 import torch
 from torch import nn
@@ -190,6 +192,17 @@ def a_function_gets_what_trains_and_the_buffers(learner, generator):
         pull_weights(learner, "model", into=model)
         assert list(found) == ["flags", *TRAINABLE]
         assert all(torch.equal(x, model.state_dict()[name]) for name, x in found.items())
+
+    generator.run.call_one(check).get()
+
+
+def connections_use_tls(learner, generator):
+    def check(learner, model):
+        wrap = ssl.SSLContext.wrap_socket
+        with mock.patch.object(ssl.SSLContext, "wrap_socket", autospec=True) as spy:
+            spy.side_effect = wrap
+            pull_weights(learner, "model", into=model)
+        assert spy.call_count == 1
 
     generator.run.call_one(check).get()
 

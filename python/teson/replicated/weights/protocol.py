@@ -24,6 +24,7 @@ class Request(NamedTuple):
     host: str
     port: int
     secret: str  # of this one connection
+    is_encrypted: bool
     patience: float  # for how many seconds either side may be silent
     held: dict[str, Held] | None  # by name; None if the generator loads through a function
     gpu: str | None  # identifies the GPU among all hosts, if the generator can join a broadcast

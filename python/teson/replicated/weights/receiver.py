@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import secrets
 import socket
@@ -14,8 +15,8 @@ from typing import Any, Callable, NamedTuple
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from teson.actor import Future
-from teson.actor.actor_mesh import ActorMesh
+from teson.actor import Future, services
+from teson.actor.actor_mesh import ActorMesh, agents
 from teson.actor.arrays import to_torch_dtype
 from teson.actor.proc_mesh import result_of
 from teson.actor.process import own_address
@@ -54,7 +55,7 @@ _guards = weakref.WeakKeyDictionary()
 def pull(learner: ActorMesh, name: str, into: Any, group_size: int) -> int | None:
     """Is `teson.replicated.pull_weights`, which has checked the arguments."""
     target = _Model(into) if isinstance(into, torch.nn.Module) else _Function(into)
-    gpu = target.gpu if target.gpu and nccl.is_available() else None
+    gpu = target.gpu if target.gpu and nccl.is_available() and not _is_encrypted() else None
     patience = PATIENCE_SECONDS
     for _ in range(TRIES_MAX):
         began = time.monotonic()
@@ -66,6 +67,13 @@ def pull(learner: ActorMesh, name: str, into: Any, group_size: int) -> int | Non
         if time.monotonic() - began > patience:
             patience *= 2
     raise ConnectionError(f"pull_weights has failed {TRIES_MAX} times; the last time: {cause}")
+
+
+@functools.cache
+def _is_encrypted() -> bool:
+    """Whether the program runs with --encrypt. Only its main process has the options."""
+    options = agents([services.MAIN_PROC]).apply.call_one(services.run_options)
+    return bool(result_of(options).get("encrypt"))
 
 
 class _Function:
@@ -182,6 +190,7 @@ class _Transfer:
                 host=host,
                 port=listener.getsockname()[1],
                 secret=secrets.token_hex(32),
+                is_encrypted=_is_encrypted(),
                 patience=self._patience,
                 held=self._target.held(),
                 gpu=identity_of(self._gpu) if self._gpu else None,

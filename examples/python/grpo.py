@@ -1,157 +1,202 @@
 """Teaches a small transformer to reverse digits, from rewards alone, with GRPO (arXiv:2402.03300).
 
-    teson run examples/python/grpo.py [SEED]
+    teson run examples/python/grpo.py [SEED] [--replicas 2] [--shards 2]
 
 Kill any process, or a host if there is a spare: the run goes on, and ends with the same reward.
-If you kill the main program, the same command resumes from its last save, in runs/.
+If you kill the main program, the same command continues with the rollouts that it had made.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
-import collections
-import pathlib
-import sys
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
+import teson
 from teson import actor
-from teson.actor import Actor, ActorError, SupervisionError, endpoint
-from teson.spmd import setup_torch_elastic_env
+from teson.actor import Actor, SupervisionError, endpoint
+from teson.replicated import pull_weights
 
-STEPS, PROMPTS, GROUP, DIGITS, WIDTH = 100, 16, 8, 3, 32
+PARTS = 4  # A step has this many batches of rollouts, which are also its microbatches.
+GROUP = 8  # the completions of each prompt
+DIGITS, WIDTH = 3, 32
 TRIES_MAX = 5
-SAVE_EVERY = 10
-ALL = torch.cartesian_prod(*[torch.arange(10)] * DIGITS)
-HELD_OUT, TRAINING = ALL[::7], ALL[torch.arange(len(ALL)) % 7 != 0]
 
 
 class Policy(nn.Module):
+    """A model with its task. grpo_smollm2.py defines another."""
+
+    learning_rate = 5e-3
+    prompts_per_part = 8
+
     def __init__(self) -> None:
         super().__init__()
         self.embed, self.place = nn.Embedding(10, WIDTH), nn.Embedding(2 * DIGITS, WIDTH)
         self.block = nn.TransformerEncoderLayer(WIDTH, 4, 2 * WIDTH, dropout=0, batch_first=True)
         self.head = nn.Linear(WIDTH, 10)
 
+    def prompts(self, held_out: bool) -> Tensor:
+        every = torch.cartesian_prod(*[torch.arange(10)] * DIGITS)
+        return every[(torch.arange(len(every)) % 7 == 0) == held_out]
+
+    def logits(self, tokens: Tensor) -> Tensor:
+        mask = nn.Transformer.generate_square_subsequent_mask(tokens.shape[1], tokens.device)
+        return self.head(self.block(self.embed(tokens) + self.place.weight[: len(mask)], mask))
+
     def forward(self, tokens: Tensor) -> Tensor:
-        mask = nn.Transformer.generate_square_subsequent_mask(tokens.shape[1])
-        hidden = self.block(self.embed(tokens) + self.place.weight[: len(mask)], mask)
-        return torch.log_softmax(self.head(hidden), -1)
+        """Returns the log-probability of each token of the completions."""
+        log_probs = self.logits(tokens[:, :-1])[:, -DIGITS:].log_softmax(-1)
+        return log_probs.gather(2, tokens[:, -DIGITS:, None]).squeeze(2)
 
-
-class PolicyHolder(Actor):
-    """The trainer is rank 0 of a process group, and the generators are its other ranks."""
-
-    def __init__(self) -> None:
-        self.policy = Policy()
-
-    @endpoint
-    def sync_weights(self) -> None:
-        if not dist.is_initialized():
-            dist.init_process_group("gloo")  # With "nccl", weights go from GPU to GPU.
-        for tensor in self.policy.state_dict().values():
-            dist.broadcast(tensor, src=0)
-
-
-class Trainer(PolicyHolder):
-    def __init__(self, seed: int, checkpoint: Any) -> None:
-        torch.manual_seed(seed)
-        super().__init__()
-        self.optimizer = torch.optim.Adam(self.policy.parameters(), lr=5e-3)
-        if checkpoint:
-            self.policy.load_state_dict(checkpoint[0])
-            self.optimizer.load_state_dict(checkpoint[1])
-
-    @endpoint
-    def update(self, rollouts: list[tuple[Tensor, Tensor]]) -> Any:
-        """With one update per batch, GRPO's clipping never applies. There is no KL penalty."""
-        tokens, rewards = map(torch.cat, zip(*rollouts))
-        spread, mean = torch.std_mean(rewards.view(-1, GROUP), 1, keepdim=True)
-        advantages = (rewards.view(-1, GROUP) - mean) / (spread + 1e-4)
-        log_probs = self.policy(tokens[:, :-1])[:, -DIGITS:].gather(2, tokens[:, -DIGITS:, None])
-        self.optimizer.zero_grad()
-        (-log_probs * advantages.view(-1, 1, 1)).mean().backward()
-        self.optimizer.step()
-        return self.policy.state_dict(), self.optimizer.state_dict()
-
-
-class Generator(PolicyHolder):
     @torch.no_grad()
     def sample(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the completed prompts, and as rewards their fractions of correct digits."""
         for _ in range(DIGITS):
-            tokens = torch.cat([tokens, self.policy(tokens)[:, -1].exp().multinomial(1)], 1)
+            tokens = torch.cat([tokens, self.logits(tokens)[:, -1].softmax(-1).multinomial(1)], 1)
         return tokens, (tokens[:, DIGITS:] == tokens[:, :DIGITS].flip(1)).float().mean(1)
 
-    @endpoint
-    def generate(self, seed: int) -> tuple[Tensor, Tensor]:
-        torch.manual_seed(1000 * seed + actor.current_rank().rank)
-        prompts = TRAINING[torch.randint(len(TRAINING), (PROMPTS,))]
-        return self.sample(prompts.repeat_interleave(GROUP, 0))
 
-    @endpoint
-    def evaluate(self) -> float:
-        torch.manual_seed(0)
-        return self.sample(HELD_OUT)[1].mean().item()
+class Learner(Actor):
+    """Holds all the state of the run: the weights, the optimizer, the step and its rollouts."""
 
-
-class Driver:
-    """Keeps the checkpoint. A process group does not survive a rank, so all restart together."""
-
-    def __init__(self, seed: int) -> None:
-        self.seed = seed
+    def __init__(self, make_policy: Any, seed: int) -> None:
+        self.job = teson.join()
+        torch.manual_seed(seed)
+        self.policy = self.job.shard(make_policy().to(self.job.device))
+        trainable = [each for each in self.policy.parameters() if each.requires_grad]
+        self.optimizer = torch.optim.Adam(trainable, lr=self.policy.learning_rate)
+        self.job.keep(policy=self.policy, optimizer=self.optimizer)
         self.step = 0
-        self.checkpoint = None
-        self.file = pathlib.Path(f"runs/grpo-{seed}.pt")
-        if self.file.exists():
-            self.step, self.checkpoint = torch.load(self.file)
-            print(f"resuming from step {self.step}")
+        self.rollouts: dict[int, tuple[Tensor, Tensor]] = {}
 
-    def save(self) -> None:
-        partial = self.file.with_suffix(".partial")
-        partial.parent.mkdir(exist_ok=True)
-        torch.save((self.step, self.checkpoint), partial)
-        partial.replace(self.file)
+    @endpoint(read_only=True)
+    def progress(self) -> tuple[int, list[int]]:
+        """Returns the step, and the parts whose rollouts it still needs."""
+        return self.step, [part for part in range(PARTS) if part not in self.rollouts]
 
-    def run(self, hosts: actor.HostMesh) -> None:
-        per_host = {"cpus": 3 if len(hosts) == 1 else 2}
-        failures: collections.Counter[int] = collections.Counter()
-        while self.step <= STEPS:
-            procs = hosts.spawn_procs(per_host, name="ranks", env={"OMP_NUM_THREADS": "1"})
+    @endpoint
+    def add(self, step: int, part: int, rollouts: tuple[Tensor, Tensor]) -> None:
+        if step == self.step:  # The last call of a dead generator may come late.
+            self.rollouts[part] = rollouts
+
+    @endpoint
+    def update(self) -> None:
+        self.job.accumulate(self.backward, [self.rollouts[part] for part in range(PARTS)])
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.step += 1
+        self.rollouts = {}
+
+    def backward(self, rollouts: tuple[Tensor, Tensor]) -> float:
+        """With one update per batch, GRPO's clipping never applies. There is no KL penalty."""
+        tokens, rewards = (each.to(self.job.device) for each in rollouts)
+        spread, mean = torch.std_mean(rewards.view(-1, GROUP), 1, keepdim=True)
+        advantages = (rewards.view(-1, GROUP) - mean) / (spread + 1e-4)
+        loss = -(self.policy(tokens) * advantages.view(-1, 1)).mean() / PARTS
+        loss.backward()
+        return float(loss.item())
+
+
+class Generator(Actor):
+    """Holds nothing that must survive, so any new generator can take its place."""
+
+    def __init__(self, learner: Learner, make_policy: Any, seed: int) -> None:
+        self.learner = learner
+        self.policy = make_policy()
+        self.seed = seed
+        self.step: int | None = None
+
+    @endpoint
+    def generate(self, step: int, part: int) -> None:
+        if self.step != step:
+            self.step = pull_weights(self.learner, "policy", into=self.policy)
+        torch.manual_seed(hash((self.seed, step, part)))
+        prompts = self.policy.prompts(held_out=False)
+        prompts = prompts[torch.randint(len(prompts), (self.policy.prompts_per_part,))]
+        rollouts = self.policy.sample(prompts.repeat_interleave(GROUP, 0))
+        self.learner.add.call_one(step, part, rollouts).get()
+
+    @endpoint
+    def evaluate(self) -> str:
+        self.step = pull_weights(self.learner, "policy", into=self.policy)
+        torch.manual_seed(0)
+        rewards = self.policy.sample(self.policy.prompts(held_out=True))[1]
+        return f"step {self.step}: held-out reward {rewards.mean():.4f}"
+
+
+class Restarting:
+    """One generator in a proc of its own, which is replaced when it fails."""
+
+    def __init__(self, host: actor.HostMesh, name: str, *arguments: object) -> None:
+        self.host, self.name, self.arguments = host, name, arguments
+        self.start()
+
+    def start(self) -> None:
+        self.procs = self.host.spawn_procs(name=self.name, env={"OMP_NUM_THREADS": "1"})
+        self.generator = self.procs.spawn(self.name, Generator, *self.arguments)
+
+    async def call(self, method: str, *arguments: object) -> Any:
+        for _ in range(TRIES_MAX):
             try:
-                self.train(procs.flatten("rank"))
-            except (ActorError, SupervisionError) as error:
-                failures[self.step] += 1
-                if failures[self.step] == TRIES_MAX:
-                    raise
-                print(f"restarting: {error}")
-            procs.stop().get()
-        self.file.unlink()
-
-    def train(self, procs: actor.ProcMesh) -> None:
-        setup_torch_elastic_env(procs)
-        trainer = procs.slice(rank=0).spawn("trainer", Trainer, self.seed, self.checkpoint)
-        generators = procs.slice(rank=slice(1, None)).spawn("generators", Generator)
-        while self.step <= STEPS:
-            asyncio.run(sync_weights(trainer, generators))
-            if self.step % 10 == 0:
-                print(f"step {self.step}: held-out reward {generators.evaluate.choose().get():.4f}")
-            rollouts = generators.generate.call(1000 * self.seed + self.step).get()
-            self.checkpoint = trainer.update.call_one(rollouts.values()).get()
-            self.step += 1
-            if self.step % SAVE_EVERY == 0:
-                self.save()
+                return await getattr(self.generator, method).call_one(*arguments)
+            except SupervisionError as error:
+                print(f"restarting {self.name}: {error}")
+                await self.procs.stop()
+                await asyncio.to_thread(self.start)
+        raise RuntimeError(f"{self.name} has failed {TRIES_MAX} times in a row")
 
 
-async def sync_weights(*meshes: PolicyHolder) -> None:
-    """Fails as soon as any rank does, since the others would wait for that rank."""
-    await asyncio.gather(*(mesh.sync_weights.call() for mesh in meshes))
+async def generate(generator: Restarting, step: int, parts: list[int]) -> None:
+    for part in parts:
+        await generator.call("generate", step, part)
+
+
+async def train(make_policy: Any, run_dir: str, steps: int) -> None:
+    """Keeps no state of its own, since the learner knows what has been done."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("seed", type=int, nargs="?", default=0)
+    parser.add_argument("--replicas", type=int, default=1)
+    parser.add_argument("--shards", type=int, default=1)
+    options = parser.parse_args()
+
+    # A generator's failure also ends its next call, and is handled there.
+    actor.unhandled_fault_hook = lambda failure: None
+    hosts = actor.cluster_hosts()
+    learner = hosts.spawn_replicated(
+        "learner",
+        Learner,
+        make_policy,
+        options.seed,
+        run_dir=f"{run_dir}-{options.seed}",
+        replicas=options.replicas,
+        shards=options.shards,
+    )
+    evaluator, *generators = (
+        Restarting(hosts.slice(hosts=index % len(hosts)), name, learner, make_policy, options.seed)
+        for index, name in enumerate(["evaluator", "generator-0", "generator-1"])
+    )
+
+    while True:
+        step, missing = await learner.progress.call_one()
+        if step >= steps:
+            break
+        work = [
+            generate(generator, step, missing[index :: len(generators)])
+            for index, generator in enumerate(generators)
+        ]
+        if step % 10 == 0:
+            work.append(evaluate(evaluator))
+        await asyncio.gather(*work)
+        await learner.update.call_one()
+    await evaluate(evaluator)
+
+
+async def evaluate(evaluator: Restarting) -> None:
+    print(await evaluator.call("evaluate"), flush=True)
 
 
 if __name__ == "__main__":
-    # A failure also ends one of the driver's calls, and is handled there.
-    actor.unhandled_fault_hook = lambda failure: None
-    Driver(seed=int(sys.argv[1]) if len(sys.argv) > 1 else 0).run(actor.cluster_hosts())
+    asyncio.run(train(Policy, "runs/grpo", steps=100))

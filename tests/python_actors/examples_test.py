@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -24,6 +25,13 @@ EXAMPLES = SOURCE / "examples/python"
 GRPO = EXAMPLES / "grpo.py"
 # It has three meshes, which restart separately.
 RELEASED_GRPO = SOURCE / "tests/releases/d91eebb/examples/python/grpo.py"
+# It broadcasts with torch.distributed, so all its ranks restart together.
+COLLECTIVE_GRPO = SOURCE / "tests/releases/9879aa4a/examples/python/grpo.py"
+VICTIMS = {
+    GRPO: ["generator-0", "generator-1", "evaluator"],
+    RELEASED_GRPO: ["trainer", "generators", "evaluator"],
+    COLLECTIVE_GRPO: ["ranks"] * 2,
+}
 # The emulated hosts have no names that Gloo could look up.
 GLOO = {"GLOO_SOCKET_IFNAME": "line", "RES_OPTIONS": "attempts:0"}
 dice = random.Random(SEED)
@@ -57,26 +65,34 @@ def rewards_of(text):
 def grpo_with_kills(case, *words, **how):
     run = start(case, *words, **how)
     marks = [f"step {step}:" for step in range(0, 70, 10)]
-    victims = ["trainer", "generators", "evaluator"] if RELEASED_GRPO in words else ["ranks"] * 2
+    (victims,) = (VICTIMS[word] for word in words if word in VICTIMS)
     kill_each(case, run, victims, marks)
     text = finish(case, run, seconds=300)
-    assert text.count("restarting") == len(victims), text
+    assert len(re.findall("^restarting", text, re.M)) == len(victims), text
     return rewards_of(text)
+
+
+def undisturbed_rewards(case, *words, **how):
+    """Neither resumes an earlier run, nor leaves a run to resume."""
+    shutil.rmtree(case.folder / "runs/grpo-0", ignore_errors=True)
+    rewards = rewards_of(finish(case, start(case, *words, **how), seconds=600))
+    shutil.rmtree(case.folder / "runs/grpo-0", ignore_errors=True)
+    return rewards
 
 
 def test_grpo_learns_on_three_seeds_and_kills_change_nothing(case):
     curves = [grpo_with_kills(case, GRPO, seed) for seed in "012"]
-    assert curves[0] == rewards_of(finish(case, start(case, GRPO, "0"), seconds=300))
+    assert curves[0] == undisturbed_rewards(case, GRPO, "0", "--replicas=2")
 
 
 def test_grpo_resumes_from_disk_after_its_main_program_is_killed(case):
-    undisturbed = rewards_of(finish(case, start(case, GRPO), seconds=300))
+    undisturbed = undisturbed_rewards(case, GRPO)
     killed = start(case, GRPO)
     wait_until(lambda: "step 60:" in killed.text(), 300, killed.text)
     killed.process.kill()
     before = finish(case, killed, -signal.SIGKILL)
     after = finish(case, start(case, GRPO), seconds=300)
-    assert int(re.search(r"resuming from step (\d+)", after)[1]) >= 60, after
+    assert int(re.search(r"step (\d+): held-out", after)[1]) >= 60, after
     assert rewards_of(before + after) == undisturbed
 
 
@@ -88,12 +104,12 @@ def test_grpo_across_network_namespaces(case):
         )
 
 
-@pytest.mark.parametrize("program", [GRPO, RELEASED_GRPO], ids=["current", "released"])
+@pytest.mark.parametrize("program", VICTIMS, ids=["current", "released", "collective"])
 def test_grpo_ends_with_the_same_reward_when_a_spare_replaces_a_host(case, program):
     with Cluster(3, case.folder) as cluster:
         how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh), **GLOO}}
         words = "--hosts=n1,n2,n3", "--spares=1", "--listen=tcp:10.97.54.1:0", program
-        undisturbed = rewards_of(finish(case, start(case, *words, **how), seconds=600))
+        undisturbed = undisturbed_rewards(case, *words, **how)
         run = start(case, *words, **how)
         wait_until(lambda: "step 30:" in run.text(), 600, run.text)
         spare = spare_of(run)
@@ -139,9 +155,11 @@ def test_a_host_that_is_cut_off_fails_its_calls_and_gets_no_new_procs(case):
     assert "rank 1 of 'probes' failed" in text and "['here', 'here']" in text, text
 
 
-def test_grpo_under_slurm(case):
+@pytest.mark.parametrize("program", [GRPO, COLLECTIVE_GRPO], ids=["current", "collective"])
+def test_grpo_under_slurm(case, program):
     with Slurm(2, case.folder) as slurm:
-        grpo_with_kills(case, "--nodes=2", GRPO, "2", prefix=slurm.prefix, env=slurm.environment())
+        how = {"prefix": slurm.prefix, "env": slurm.environment()}
+        grpo_with_kills(case, "--nodes=2", program, "2", **how)
         wait_until(lambda: not slurm.run("squeue", "--noheader"), 60, lambda: "the nodes are kept")
 
 

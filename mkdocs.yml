@@ -87,7 +87,7 @@ nav:
       - guides/simulate.md
       - guides/security.md
       - guides/lighthouse.md
-  - Actors: [guides/python_actors.md, guides/jobs.md, guides/from_monarch.md, guides/actors.md, reference/actors_reference.md]
+  - Actors: [guides/python_actors.md, guides/replicated_actors.md, guides/jobs.md, guides/from_monarch.md, guides/actors.md, reference/actors_reference.md]
   - Reference:
       - reference/commands.md
       - reference/api.md

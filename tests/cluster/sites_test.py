@@ -10,6 +10,7 @@ from harness import ENDLESS, TESON, wait_until
 from interpreter import PYTHON, needs_python
 from launching import PATIENT, SCRIPTS, launch, sha_of
 from slurm import Slurm
+from torchrunning import DDP, MATCHES, expect, start
 
 pytestmark = pytest.mark.soak
 
@@ -69,6 +70,24 @@ def test_a_script_survives_a_kill_in_a_container(case):
         )
     assert len(run.summary()["failures"]) == 1, run.text()
     assert sha_of(run) == sha_of(launch(case, "plain", script))
+
+
+def test_a_torchrun_job_resumes_in_containers(case):
+    needs_python()
+    container, _ = make_container(case)
+    with Slurm(2, case.folder) as slurm:
+        prefix = [*slurm.prefix, "env", f"--chdir={case.folder}"]
+        words = ["--nnodes=2", f"--container={container}", DDP, "out"]
+        run = start(case, *words, prefix=prefix, FAULTS="kill:14", **slurm.environment())
+        expect(run, 0, "on 2 ranks", f"from step 10 ({MATCHES}")
+
+
+def test_time_stops_a_torchrun_job_in_a_container_without_slurms_commands(case):
+    """A batch file requeues the job for this status."""
+    needs_python()
+    container, _ = make_container(case)
+    run = start(case, "--time=20s", DDP, "out", "steps=100000000", prefix=[container])
+    assert expect(run, 0).summary()["status"] == "stopped", run.text()
 
 
 def test_a_job_in_pyxis_validates_and_saves_when_it_is_preempted(case):

@@ -24,7 +24,7 @@ from learners import (
     wait_for_events,
 )
 
-from teson.actor import Actor, ActorError, SupervisionError, endpoint
+from teson.actor import Actor, ActorError, SupervisionError, endpoint, this_proc
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
@@ -199,6 +199,26 @@ def test_a_replay_with_other_arguments_fails_the_actor_and_loses_nothing(case, s
 def test_a_failing_constructor_is_reported_to_the_owner(spawn, faults):
     spawn(Learner, "no seed")
     assert "no seed" in faults.get(timeout=HANG_SECONDS).cause
+
+
+def test_the_actor_cannot_use_other_actors(spawn):
+    class Other(Actor):
+        @endpoint
+        def greet(self):
+            pass
+
+    class Caller(Learner):
+        def __init__(self, other):
+            super().__init__()
+            self.other = other
+
+        @endpoint
+        def use(self, spawns):
+            return this_proc() if spawns else self.other.greet.call_one().get()
+
+    caller = spawn(Caller, this_proc().spawn("other", Other))
+    for spawns in (False, True):
+        assert "cannot call or spawn actors" in str(error_of(caller.use, spawns))
 
 
 def test_an_idle_actor_admits_a_replacement_and_saves(case, spawn):

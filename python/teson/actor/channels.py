@@ -73,8 +73,7 @@ class PortReceiver(Generic[R]):
         self._inbox = _Inbox()
 
     def recv(self) -> Future[R]:
-        if services.is_forked:
-            raise services.fork_error()
+        services.check_process()
         return _Receipt(self)
 
 

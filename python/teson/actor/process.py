@@ -147,8 +147,7 @@ def current_actor_name() -> str:
 
 def _start() -> None:
     """Starts the runtime of the main process, once. In a proc, `serve` has started the runtime."""
-    if services.is_forked:
-        raise services.fork_error()
+    services.check_process()
     script.check_main_guard()
     with _starting:
         if not _is_started:
@@ -226,7 +225,7 @@ def _failed(proc: int, actor: int, report: bytes) -> None:
 
 
 def _forked() -> None:
-    services.is_forked = True
+    services.refusal = "actors cannot be used after os.fork(); use spawn_procs instead"
     atexit.unregister(_exit)
 
 

@@ -38,7 +38,7 @@ ENDPOINTS: dict[int, tuple[str, ...]] = {
 
 # These variables are set when the runtime starts, or the process forks (process.py).
 own_proc = MAIN_PROC
-is_forked = False
+refusal = ""  # why this process cannot use actors
 # A random number that all processes of one program share.
 program_id = 0
 
@@ -59,8 +59,8 @@ def check_program(made_in: int, handle: object) -> None:
     All programs number their procs from 0, so such a handle would reach the wrong procs. A handle
     is checked when it is used, and not when it is unpickled, since a checkpoint may contain one.
     """
-    if is_forked:
-        raise fork_error()
+    if refusal:
+        raise RuntimeError(refusal)
     if made_in != program_id:
         raise RuntimeError(
             f"{handle} belongs to another program, such as an earlier run or the parent of this "
@@ -73,5 +73,6 @@ def run_options() -> dict[str, Any]:
     return dict(json.loads(os.environ.get("TESON_ACTOR_HOSTS", "{}")))
 
 
-def fork_error() -> RuntimeError:
-    return RuntimeError("actors cannot be used after os.fork(); use spawn_procs instead")
+def check_process() -> None:
+    if refusal:
+        raise RuntimeError(refusal)

@@ -174,8 +174,7 @@ class JobTrait:
 
 
 def in_main(function: Callable[..., R], *args: Any) -> R:
-    if services.is_forked:
-        raise services.fork_error()
+    services.check_process()
     if services.own_proc == services.MAIN_PROC:
         return function(*args)
     return cast(R, result_of(agents([services.MAIN_PROC]).run.call_one(function, *args)))

@@ -11,7 +11,7 @@ from functools import partial
 from types import FrameType
 from typing import Callable
 
-from teson.actor import codec, startup
+from teson.actor import codec, services, startup
 from teson.actor.message import script
 from teson.launch import Refusal, current
 from teson.launch.step.loop_scope import LoopScope
@@ -143,6 +143,10 @@ def main() -> None:
     greeting = front.connect()
     os.environ.update(greeting.environment)
     startup.adopt_program()
+    services.refusal = (
+        "a replicated actor cannot call or spawn actors, since every worker and every replay would "
+        "do so again; let the other actor call this one"
+    )
     script.adopt(greeting.program)
     runner = current.runner()
     runner.workers.has_witnesses = False

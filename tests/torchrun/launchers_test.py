@@ -1,9 +1,11 @@
 """`teson accelerate launch` and `teson deepspeed` against those launchers, and Lightning's own."""
 
 import json
+import os
 import subprocess
 
 import pytest
+from gpu_tools import write_program
 from interpreter import PYTHON
 from torchrunning import (
     DDP,
@@ -68,6 +70,14 @@ def test_options_that_accelerate_has_too_are_passed_on(case, processes):
     words += ["--no_python", "sh", "-c", "printenv WORD; false"]
     run = start(case, *words, launcher="accelerate launch", HF_HOME="hf")
     expect(run, 1, "\nset\n", "--max-restarts 0 is used up")
+
+
+def test_accelerate_needs_no_main_process_if_teson_submits_the_job(case):
+    write_program(case.folder / "sbatch", "exit 0")
+    words = ["--dry-run", "--sbatch=--time=10", "--multi_gpu", "--num_machines=2"]
+    variables = {"HF_HOME": "hf", "PATH": f"{case.folder}:{os.environ['PATH']}"}
+    run = start(case, *words, "--num_processes=2", DDP, launcher="accelerate launch", **variables)
+    assert "None" not in expect(run, 0, "--nodes=2", "--time=10").text()
 
 
 @pytest.mark.forks("torch")

@@ -52,6 +52,21 @@ def test_the_oldest_torch_gets_its_own_server(case):
 
 
 @pytest.mark.soak
+@pytest.mark.cold
+def test_a_server_that_is_killed_is_replaced(case):
+    psutil = pytest.importorskip("psutil")
+    run = start(case, *TWO, STARTS, "uses_store")
+
+    def servers():
+        found = psutil.Process(run.process.pid).children(recursive=True)
+        return [each for each in found if "store_server.py" in " ".join(each.cmdline())]
+
+    wait_until(servers, 300, run.text)
+    servers()[0].kill()
+    expect(run, 0, COUNTED)
+
+
+@pytest.mark.soak
 def test_a_script_may_name_its_own_port_or_that_of_the_endpoint(case):
     expect(start(case, *TWO, "--max-restarts=0", STARTS, "own_port", free_port(), name="own"), 0)
     port = free_port()
@@ -134,6 +149,4 @@ def test_launchers_that_cannot_meet_say_what_to_check(case):
         node.process.terminate()
         expect(node, 1)
     assert all("a launcher with --node-rank 0" in node.text() for node in others)
-    assert not any(
-        "begins the run\n" in node.text().replace("of them begins", "") for node in others
-    )
+    assert not any("this node begins" in node.text() for node in others)

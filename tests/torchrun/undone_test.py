@@ -3,7 +3,7 @@
 import pytest
 from harness import wait_until
 from interpreter import PACKAGE, PYTHON
-from torchrunning import SCRIPTS, TWO, expect, start
+from torchrunning import LIBRARIES, SCRIPTS, TWO, expect, start
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
@@ -64,3 +64,15 @@ def test_the_summary_counts_a_restart_from_step_0_that_is_stopped(case):
 def test_a_script_whose_first_save_was_torn_is_asked_to_save_after_the_restart(case):
     stop_when_training_again(case, run_with(case, "tears_first_save"))
     assert saved_step(case) >= 5
+
+
+@pytest.mark.forks("transformers")
+def test_a_trainer_that_starts_from_step_0_again_is_asked_to_save(case):
+    """The script would end by itself before the check of a restart is due."""
+    (case.folder / "hold").touch()
+    words = [*TWO, "--snapshots=off", LIBRARIES, "trainer", "out"]
+    run = start(case, *words, HOLD="hold", STEPS=200, EVERY=1000, FAULTS="kill:4")
+    wait_until(lambda: "resumed from step 0" in run.text(), 300, run.text)
+    run.process.terminate()
+    saved = expect(run, 1, "stopped").summary()["steps"]
+    assert saved < 200 and (case.folder / f"out/checkpoint-{saved}/optimizer.pt").exists()

@@ -44,7 +44,9 @@ class Policy(nn.Module):
 
     def logits(self, tokens: Tensor) -> Tensor:
         mask = nn.Transformer.generate_square_subsequent_mask(tokens.shape[1], tokens.device)
-        return self.head(self.block(self.embed(tokens) + self.place.weight[: len(mask)], mask))
+        hidden = self.block(self.embed(tokens) + self.place.weight[: len(mask)], mask)
+        logits: Tensor = self.head(hidden)
+        return logits
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Returns the log-probability of each token of the completions."""

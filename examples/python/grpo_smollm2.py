@@ -38,7 +38,7 @@ class Policy(nn.Module):
         dice.shuffle(pairs)
         # Each digit is a token, so all prompts have one length, and all answers.
         texts = ["max({}, {}) =".format(*dice.sample(pair, 2)) for pair in pairs]
-        self.all_prompts = tokenizer(texts, return_tensors="pt").input_ids
+        self.all_prompts: Tensor = tokenizer(texts, return_tensors="pt").input_ids
         answers = tokenizer([f" {max(pair)}" for pair in pairs]).input_ids
         self.answers = dict(zip(map(tuple, self.all_prompts.tolist()), answers))
 
@@ -47,13 +47,15 @@ class Policy(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Returns the log-probability of each token of the completions."""
-        logits = self.model(tokens[:, :-1], logits_to_keep=NEW_TOKENS, use_cache=False).logits
-        return logits.log_softmax(-1).gather(2, tokens[:, -NEW_TOKENS:, None]).squeeze(2)
+        output = self.model(tokens[:, :-1], logits_to_keep=NEW_TOKENS, use_cache=False)
+        return (
+            torch.log_softmax(output.logits, -1).gather(2, tokens[:, -NEW_TOKENS:, None]).squeeze(2)
+        )
 
     @torch.no_grad()
     def sample(self, prompts: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the completed prompts, with a reward of 1 for the right answer and else 0."""
-        tokens = self.model.generate(
+        tokens = self.model.generate(  # type: ignore[no-untyped-call]
             prompts,
             attention_mask=torch.ones_like(prompts),
             min_new_tokens=NEW_TOKENS,

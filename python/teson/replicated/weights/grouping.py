@@ -25,7 +25,8 @@ def ask(learner: ActorMesh, name: str, request: Request, group_size: int) -> Fut
 
 def _ask_learner(learner: ActorMesh, name: str, requests: list[Request]) -> Future[Status]:
     if ENDPOINT in learner._endpoints:
-        return getattr(learner, ENDPOINT).call_one(name, requests)
+        answer: Future[Status] = getattr(learner, ENDPOINT).call_one(name, requests)
+        return answer
     return learner._apply(_send_from_ordinary_actor, name, requests)
 
 

@@ -37,7 +37,7 @@ def checksum(tensor: torch.Tensor) -> int:
     if not len(data):
         return 0
     factors = _factors(data.device)
-    parts = data.view(torch.int64).split(_WORDS_PER_PART)
+    parts = torch.split(data.view(torch.int64), _WORDS_PER_PART)
     sums = torch.stack([(part * factors[: len(part)]).sum() for part in parts])
     return zlib.crc32(repr(sums.tolist()).encode())
 

@@ -17,6 +17,7 @@ def test_only_a_deadlock_of_the_only_replica_is_ended_early(case, shards):
         ("sleep", 0),
         ("server", shards - 1),
         ("queue", 0),
+        ("prefetcher", 0),
     ]
     runs = {}
     for kind, shard in stalls:

@@ -1,5 +1,6 @@
 """stalled_pass.py KIND SHARD: in step 5, that shard's forward pass stalls for 60 s, once."""
 
+import http.client
 import os
 import queue
 import socket
@@ -29,12 +30,26 @@ def wait_for_queue():
     results.get()
 
 
+def wait_for_prefetcher():
+    ours, theirs = socket.socketpair()
+    threading.Timer(SECONDS, theirs.send, [b"HTTP/1.1 204 No Content\r\n\r\n"]).start()
+    arrived = threading.Event()
+
+    def fetch():
+        http.client.HTTPResponse(ours).begin()
+        arrived.set()
+
+    threading.Thread(target=fetch).start()
+    arrived.wait()
+
+
 STALLS = {
     "none": lambda: None,
     "event": lambda: threading.Event().wait(SECONDS),
     "sleep": lambda: time.sleep(SECONDS),
     "server": wait_for_server,
     "queue": wait_for_queue,
+    "prefetcher": wait_for_prefetcher,
 }
 
 

@@ -31,7 +31,13 @@ Result<std::string> look(const PsArguments& arguments) {
   TESON_TRY(auto answer, cluster::ask_admin(arguments.run, R"({"what": "ps"})", answer_wait));
   if (arguments.json) return answer + "\n";
   TESON_TRY(const std::string processes, cluster::ps_text(answer));
-  return report::progress_text({arguments.run}) + processes;
+  std::string text = report::progress_text({arguments.run}) + processes;
+  for (const auto& [name, run] : cluster::replicated_runs(arguments.run)) {
+    const auto own = look({.run = run});
+    text += fmt::format("\nreplicated actor {}, in '{}'\n{}", name, run,
+                        own ? *own : own.error().message + "\n");
+  }
+  return text;
 }
 
 Result<void> run_ps(const PsArguments& arguments) {

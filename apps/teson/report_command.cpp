@@ -6,6 +6,7 @@
 
 #include "apps/teson/commands.h"
 #include "teson/base/file.h"
+#include "teson/cluster/admin_client.h"
 #include "teson/job/run_folder.h"
 #include "teson/report/page.h"
 #include "teson/report/prometheus.h"
@@ -21,7 +22,11 @@ struct ReportArguments {
 };
 
 Result<void> run_report(const ReportArguments& arguments) {
-  const std::vector<fs::path> runs(arguments.runs.begin(), arguments.runs.end());
+  std::vector<fs::path> runs;
+  for (const std::string& run : arguments.runs) {
+    TESON_TRY(const std::string job, cluster::training_run(run));
+    runs.emplace_back(job);
+  }
   if (!arguments.prometheus.empty()) {
     if (runs.size() > 1)
       return fail(ErrorKind::invalid, "--prometheus: expected one run; write a file for each");

@@ -45,7 +45,8 @@ std::string size_text(const cluster::JobSize& size) {
 }
 
 // Sends the request, waits until no replica is starting or leaving, and prints the job's size.
-Result<void> change_size(const ResizeArguments& arguments) {
+Result<void> change_size(ResizeArguments arguments) {
+  TESON_TRY(arguments.run, cluster::training_run(arguments.run));
   auto first = ask_size(arguments.run, arguments.request);
   if (!first && first.error().kind == ErrorKind::disconnected) {
     return fail(ErrorKind::invalid,

@@ -140,12 +140,41 @@ Result<Json> present_ranks(const Json& request) {
   return Json(pool->present_ranks());
 }
 
+Result<Json> lend_spare(const Json& request) {
+  const auto pool = main_owner->pool(request.at("pool"));  // It may have been given up.
+  const auto index = pool ? (*pool)->lend_spare() : std::nullopt;
+  return index ? Json(*index) : Json();
+}
+
+Result<Json> take_back_spare(const Json& request) {
+  if (const auto pool = main_owner->pool(request.at("pool")))
+    (*pool)->take_back(request.at("index"));
+  return Json();
+}
+
+Result<Json> adopt_run(const Json& request) {
+  TESON_TRY(const auto output,
+            main_owner->adopt_run(request.at("name"), request.at("run").get<std::string>(),
+                                  request.at("beside")));
+  return Json::array({output.number, output.spool.string()});
+}
+
+Result<Json> end_output(const Json& request) {
+  main_owner->end_output(request.at("number"));
+  return Json();
+}
+
+Result<Json> derive_secret(const Json& request) {
+  return Json(actors->derive_secret(request.at("purpose").get<std::string>()));
+}
+
 Result<Json> spawn_procs(const Json& request) {
   Owner::Procs wanted{.name = request.at("name"),
                       .pool = request.at("pool"),
                       .beside = request.at("beside"),
                       .command = request.at("command"),
-                      .environments = request.at("environments")};
+                      .environments = request.at("environments"),
+                      .may_share = request.at("may_share")};
   for (const auto& [name, size] : request.at("per_host").items())
     wanted.per_host.dimensions.push_back({name, size});
   if (const Json& hosts = request.at("hosts"); !hosts.is_null()) {
@@ -184,7 +213,12 @@ Result<Json> perform(std::string_view operation, const char* request) try {
       {"close_owner", close_owner},
       {"attach_allocation", attach_allocation},
       {"detach_allocation", detach_allocation},
-      {"present_ranks", present_ranks}};
+      {"present_ranks", present_ranks},
+      {"lend_spare", lend_spare},
+      {"take_back_spare", take_back_spare},
+      {"adopt_run", adopt_run},
+      {"end_output", end_output},
+      {"derive_secret", derive_secret}};
   return operations.at(operation)(Json::parse(request));
 } catch (const std::exception& error) {
   return fail(ErrorKind::failed, error.what());

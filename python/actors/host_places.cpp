@@ -54,6 +54,29 @@ bool HostPlaces::awaits_spares() const {
   return unhealthy > std::ssize(spares_);
 }
 
+bool HostPlaces::has_index(const std::string& name) const {
+  const auto is_named = [&](const auto& agent) { return agent && agent->host.name() == name; };
+  return std::ranges::any_of(places_, is_named, &Place::agent) ||
+         std::ranges::any_of(lent_, is_named);
+}
+
+std::optional<std::size_t> HostPlaces::lend_spare() {
+  const auto found = std::ranges::find_if(spares_, [&](const auto& spare) {
+    const std::string name = spare->host.name();
+    return !spare->host.is_gone() && !under_check_.contains(name) && !unhealthy_.contains(name) &&
+           !has_index(name);
+  });
+  if (found == spares_.end()) return std::nullopt;
+  lent_.push_back(*found);
+  spares_.erase(found);
+  return places_.size() + lent_.size() - 1;
+}
+
+void HostPlaces::take_back(std::size_t index) {
+  if (auto agent = std::exchange(lent_.at(index - places_.size()), nullptr))
+    spares_.push_back(std::move(agent));
+}
+
 void HostPlaces::replace_if_needed(std::size_t index) {
   const actor::Host old = places_[index].agent->host;
   const bool is_under_check = under_check_.contains(old.name());
@@ -65,9 +88,7 @@ void HostPlaces::replace_if_needed(std::size_t index) {
     const std::string name = spare->host.name();
     if (under_check_.contains(name) || (unhealthy_.contains(name) && !old.is_gone())) return false;
     // A second agent of a machine that has another index would share that machine's GPUs.
-    return name == old.name() || std::ranges::none_of(places_, [&](const Place& place) {
-             return place.agent->host.name() == name;
-           });
+    return name == old.name() || !has_index(name);
   });
   if (found == spares_.end()) return;
   say_(fmt::format("host '{}' replaces '{}' as host {}", (*found)->host.name(), old.name(), index));
@@ -77,8 +98,13 @@ void HostPlaces::replace_if_needed(std::size_t index) {
   if (is_under_check) spares_.push_back(left.agent);
 }
 
-Result<HostPlaces::Agents> HostPlaces::choose(const actor::Region& region) {
+Result<HostPlaces::Agents> HostPlaces::choose(const actor::Region& region, bool may_share) {
   if (!is_complete()) return Agents();
+  if (const std::size_t index = region.rank_at(0); index >= places_.size()) {
+    const auto& agent = lent_.at(index - places_.size());
+    if (agent && !agent->host.is_gone()) return Agents{agent};
+    return fail(ErrorKind::failed, "the spare host is lost");
+  }
   Agents chosen;
   Agents living;
   std::vector<std::size_t> lost;
@@ -106,7 +132,7 @@ Result<HostPlaces::Agents> HostPlaces::choose(const actor::Region& region) {
   for (const std::size_t rank : lost) {
     const std::string problem =
         fmt::format("host '{}' is lost, and no spare has joined", chosen[rank]->host.name());
-    if (!policy_.may_share || living.empty())
+    if (!may_share || !policy_.may_share || living.empty())
       return fail(ErrorKind::failed, "{}; {}, or raise --spare-timeout", problem, policy_.advice);
     chosen[rank] = living[turn++ % living.size()];
     say_(

@@ -51,7 +51,12 @@ class HostPlaces {
   /// Returns whether every index has been given its first host.
   bool is_complete() const;
   /// Returns the host for each index of the region, or none at all while a spare is awaited.
-  Result<Agents> choose(const actor::Region& region);
+  /// Without `may_share`, no rank starts on another index's host, whatever the policy says.
+  Result<Agents> choose(const actor::Region& region, bool may_share);
+  /// Gives a healthy spare, if any, an index beyond the pool's. No spare replaces it there.
+  std::optional<std::size_t> lend_spare();
+  /// Makes that host a spare again. Its index is not used again.
+  void take_back(std::size_t index);
 
  private:
   struct Place {
@@ -59,12 +64,14 @@ class HostPlaces {
     std::optional<Instant> waits_until{};
   };
   void replace_if_needed(std::size_t index);
+  bool has_index(const std::string& name) const;
 
   const SparePolicy policy_;
   const std::function<void(const std::string&)> say_;
   std::vector<Place> places_;
   std::optional<Instant> first_rank_joined_;
   Agents spares_;
+  Agents lent_;  ///< in the order of their indices; null once taken back
   std::set<std::string> unhealthy_;
   std::set<std::string> under_check_;
 };

@@ -130,11 +130,21 @@ void HostPool::check_suspects(const std::set<std::string>& occupied) {
   }
 }
 
-Result<HostPlaces::Agents> HostPool::choose(const actor::Region& region,
+Result<HostPlaces::Agents> HostPool::choose(const actor::Region& region, bool may_share,
                                             const std::set<std::string>& occupied) {
   const std::lock_guard lock(mutex_);
   if (deep_checks_) check_suspects(occupied);
-  return places_.choose(region);
+  return places_.choose(region, may_share);
+}
+
+std::optional<std::size_t> HostPool::lend_spare() {
+  const std::lock_guard lock(mutex_);
+  return places_.lend_spare();
+}
+
+void HostPool::take_back(std::size_t index) {
+  const std::lock_guard lock(mutex_);
+  places_.take_back(index);
 }
 
 }  // namespace teson::python

@@ -51,8 +51,11 @@ class HostPool {
   void suspect(const actor::Host& host);
   /// Works like HostPlaces::choose. It first begins the checks of the suspects that are not among
   /// the `occupied` hosts, on which procs live.
-  Result<HostPlaces::Agents> choose(const actor::Region& region,
+  Result<HostPlaces::Agents> choose(const actor::Region& region, bool may_share,
                                     const std::set<std::string>& occupied);
+  /// These work like those of HostPlaces.
+  std::optional<std::size_t> lend_spare();
+  void take_back(std::size_t index);
 
  private:
   struct Ranked {

@@ -85,6 +85,7 @@ Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::st
     fs::remove_all(part, code);
     TESON_TRY_VOID(make_folders(part));
   }
+  fs::remove_all(folder / cluster::replicated_folder_name, code);
   TESON_TRY(const auto base, job::socket_base({}));
   TESON_TRY(owner->sockets_, job::make_socket_folder(base));
   TESON_TRY_VOID(write_file_atomic(owner->paths_.sockets_file(), owner->sockets_.path.string()));
@@ -252,7 +253,7 @@ Result<HostPlaces::Agents> Owner::hosts_for(const Procs& wanted) {
   if (wanted.hosts) {
     TESON_TRY(const auto region, actor::Region::make(*wanted.hosts));
     TESON_TRY(const auto hosts, pool(wanted.pool));
-    return hosts->choose(region, occupied_hosts());
+    return hosts->choose(region, wanted.may_share, occupied_hosts());
   }
   const std::lock_guard lock(mutex_);
   if (!output_) return fail(ErrorKind::aborted, "the program is ending");
@@ -338,6 +339,34 @@ Result<Owner::Started> Owner::spawn(const Procs& wanted) {
         if (output_) output_->end(procs[exit.rank].first);
       });
   return procs;
+}
+
+Result<Owner::Output> Owner::adopt_run(const std::string& name, const fs::path& run,
+                                       std::uint64_t beside) {
+  TESON_TRY(const auto agents, hosts_for({.beside = beside}));
+  const fs::path link = paths_.dir / cluster::replicated_folder_name / name;
+  TESON_TRY_VOID(make_folders(link.parent_path()));
+  std::error_code code;
+  fs::remove(link, code);
+  fs::create_directory_symlink(run, link, code);
+  if (code) return fail_errno("link", link, code.value());
+  const fs::path log = paths_.logs() / fmt::format("{}.0.log", name);
+  (void)open_file(log, O_WRONLY | O_CREAT);
+  const std::uint64_t number = entropy64() | std::uint64_t{1} << 63;  // no proc has it
+  const fs::path spool = spool_folder() / fmt::format("{:016x}", number);
+  const std::lock_guard lock(mutex_);
+  if (!output_) return fail(ErrorKind::aborted, "the program is ending");
+  output_->add({.proc = number,
+                .label = name + " 0",
+                .spool = spool,
+                .log = log,
+                .agent = agents.front() ? std::optional(agents.front()->files) : std::nullopt});
+  return Output{number, spool};
+}
+
+void Owner::end_output(std::uint64_t number) {
+  const std::lock_guard lock(mutex_);
+  if (output_) output_->end(number);
 }
 
 void Owner::stop(const std::vector<std::uint64_t>& procs) {

@@ -41,6 +41,7 @@ class Owner {
     std::uint64_t beside = 0;
     std::vector<std::string> command;
     std::vector<std::map<std::string, std::string>> environments;  ///< one, or one for each rank
+    bool may_share = true;                                         ///< see HostPlaces::choose
   };
 
   /// The number of each rank's proc, and the name of its host.
@@ -48,6 +49,11 @@ class Owner {
   struct Launched {
     int count = 0;        ///< of the hosts; 0 if neither the user nor SLURM names any
     std::string address;  ///< of this host, as the others reach it
+  };
+  /// What is appended to the spool file is shown like a proc's output, until end_output.
+  struct Output {
+    std::uint64_t number = 0;
+    std::filesystem::path spool;
   };
   /// An allocation of teson.job, whose agents someone else has started.
   struct Allocation {
@@ -80,6 +86,10 @@ class Owner {
 
   /// Returns no procs while it waits for a spare host. The caller then tries again.
   Result<Started> spawn(const Procs& wanted);
+  /// Links the program's folder to a replicated actor's run, whose job runs beside that proc.
+  Result<Output> adopt_run(const std::string& name, const std::filesystem::path& run,
+                           std::uint64_t beside);
+  void end_output(std::uint64_t number);
   /// Asks the meshes of these procs to end, kills what is left after five seconds, and waits.
   void stop(const std::vector<std::uint64_t>& procs);
   /// Stops all procs in that way, copies their last output, ends the agents that it has

@@ -106,6 +106,8 @@ class DynamicActors {
   Proc& proc() { return *proc_; }
   /// Returns the number of this process.
   std::uint64_t self() const { return node_.self(); }
+  /// Works like MessageKey::derive_secret.
+  std::string derive_secret(std::string_view purpose) const { return key_->derive_secret(purpose); }
 
   /// Starts an actor here, under a number that this process has not used. The names are those that
   /// System::inspect and System::trace show.

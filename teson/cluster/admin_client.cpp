@@ -1,9 +1,11 @@
 #include "teson/cluster/admin_client.h"
 
 #include <filesystem>
+#include <ranges>
 #include <span>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 #include <poll.h>
 
@@ -51,6 +53,31 @@ Result<net::Socket> connect(const std::string& run) {
 }
 
 }  // namespace
+
+std::map<std::string, std::string> replicated_runs(const std::string& run) {
+  std::map<std::string, std::string> runs;
+  const std::filesystem::path folder = run;
+  if (!file_exists(folder / script_file_name)) return runs;
+  std::error_code code;
+  for (const auto& link :
+       std::filesystem::directory_iterator(folder / replicated_folder_name, code))
+    runs[link.path().filename()] = std::filesystem::read_symlink(link, code);
+  return runs;
+}
+
+Result<std::string> training_run(const std::string& run) {
+  if (!file_exists(std::filesystem::path(run) / script_file_name)) return run;
+  const auto runs = replicated_runs(run);
+  if (runs.size() == 1) return runs.begin()->second;
+  if (runs.empty()) {
+    return fail(ErrorKind::invalid,
+                "'{}' is an actor program without a replicated actor; give the folder of a "
+                "training run",
+                run);
+  }
+  return fail(ErrorKind::invalid, "'{}' has several replicated actors; give the folder of one: {}",
+              run, fmt::join(std::views::values(runs), ", "));
+}
 
 Result<std::string> ask_admin(const std::string& run, std::string_view line, Duration wait) {
   TESON_TRY(net::Socket socket, connect(run));

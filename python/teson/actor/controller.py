@@ -21,13 +21,12 @@ from .actor import Actor, concurrent_endpoint, endpoint
 from .actor_mesh import ActorMesh, agents
 from .errors import SupervisionError
 from .future import in_thread
-from .ownership import PROC, Address, Ownership
+from .ownership import PROC, Address, Ownership, Place
 from .proc_mesh import HostMesh, ProcMesh
 from .shape import Region
+from .startup import gpus
 
-# A host, given as its pool and its index in that pool. The main process's host is in no pool.
-Place = tuple[str, int]
-_OWN_PLACE = "", -1
+_OWN_PLACE: Place = "", -1  # The main process's host is in no pool.
 
 
 class Controller(Actor):
@@ -44,6 +43,12 @@ class Controller(Actor):
         self._given_up: set[Place] = set()  # the hosts of `HostMesh.shutdown`
         # For each job's hosts, the function that releases the job's allocation.
         self._releases: dict[frozenset[Place], Callable[[], None]] = {}
+        # The rest is for replicated actors.
+        self._gpus = gpus.Reservations()
+        self._listed_gpus: dict[int, list[str] | None] = {}  # by proc
+        self._pool_options = {"": options}
+        self._borrowed: set[Place] = set()
+        self._runs: dict[Address, tuple[str, int]] = {}  # by owner: the name and the relayed output
 
     @endpoint
     def address(self) -> str:
@@ -77,6 +82,7 @@ class Controller(Actor):
     def attach(self, request: dict[str, Any]) -> None:
         """Asks the agents of a job's allocation to join this program."""
         self._address = native.control("attach_allocation", **request)
+        self._pool_options[request["folder"]] = request
 
     @endpoint
     def lend_hosts(self, hosts: HostMesh, release: Callable[[], None]) -> None:
@@ -122,13 +128,18 @@ class Controller(Actor):
         places = self._places_of(hosts)
         if self._given_up.intersection(places):
             raise RuntimeError("these hosts were shut down; HostMesh.stop() would have kept them")
-        candidates = itertools.chain([name], (f"{name}-{n}" for n in itertools.count(2)))
-        name = next(each for each in candidates if each not in self._meshes.values())
+        name = self._free_name(name)
         sizes = {**hosts.sizes, **per_host}
         is_from_command_line = places[0] != _OWN_PLACE and not places[0][0]
         in_container = is_from_command_line and bool(self._options.get("container"))
         given = {key: os.environ.get(key, "") for key in self._options.get("variables", ())}
         own = startup.environment(in_container)
+        ranks = len(Region.whole(sizes).ranks())
+        rank_places = [places[rank * len(places) // ranks] for rank in range(ranks)]
+        rank_envs = [envs[rank % len(envs)] for rank in range(ranks)]
+        hidden = [self._gpus.environment(name, *each) for each in zip(rank_places, rank_envs)]
+        if any(hidden):
+            envs = [env | reserved for env, reserved in zip(rank_envs, hidden)]
         started = native.control(
             "spawn_procs",
             name=name,
@@ -138,13 +149,15 @@ class Controller(Actor):
             per_host=per_host if hosts._beside is None else sizes,
             command=startup.command(name, in_container),
             environments=[{**given, **env, **own} for env in envs],
+            may_share=not self._gpus.exist_at(set(places)),
         )
         if not started:
             return None
         procs = dict(started)
         self._hosts.update(procs)
-        for rank, proc in enumerate(procs):
-            self._places[proc] = places[rank * len(places) // len(procs)]
+        for proc, place, env in zip(procs, rank_places, rank_envs):
+            self._places[proc] = place
+            self._listed_gpus[proc] = [] if gpus.EXEMPT_VARIABLE in env else gpus.listed_in(env)
         mesh = ProcMesh(Region.whole(sizes), tuple(procs))
         self._meshes[mesh._procs] = name
         self._tree.add(owner, mesh, name, [(proc, PROC) for proc in procs])
@@ -157,6 +170,50 @@ class Controller(Actor):
         mesh = dataclasses.replace(mesh, _actor=next(self._actor_ids))
         self._tree.add(owner, mesh, mesh._name, [(proc, mesh._actor) for proc in mesh._procs])
         return mesh
+
+    @endpoint
+    def adopt_run(self, name: str, run: str, owner: Address) -> str:
+        """Makes a replicated actor's run a part of this program. Returns a file for its output."""
+        self._check_lives(owner)
+        name = self._free_name(name)
+        number, spool = native.control("adopt_run", name=name, run=run, beside=owner[0])
+        self._runs[owner] = name, number
+        return str(spool)
+
+    @endpoint
+    def reserve_gpus(self, hosts: HostMesh, request: gpus.Request, owner: Address) -> list[int]:
+        """Returns the positions of the GPUs that `owner` has on these hosts while it lives."""
+        self._check_lives(owner)
+        places = set(self._places_of(hosts))
+        if gpus.machine() in request.machines:
+            local = {pool for pool, given in self._pool_options.items() if given.get("is_local")}
+            places |= {place for place in self._places.values() if place[0] in local}
+            places.add(_OWN_PLACE)
+        procs = [
+            gpus.Occupant(name, self._places[proc], self._listed_gpus[proc])
+            for mesh, name in self._meshes.items()
+            for proc in mesh
+            if self._tree.lives((proc, PROC))
+        ]
+        return self._gpus.add(owner, places, request, procs)
+
+    @endpoint
+    def options_of(self, hosts: HostMesh) -> dict[str, Any]:
+        """Returns the options of `teson run`, or of the job, that apply to these hosts."""
+        place = self._places_of(hosts)[0]
+        if place == _OWN_PLACE:
+            return self._options | {"container": ""}
+        return self._pool_options[place[0]] | {"variables": {}}  # A job's may be secret.
+
+    @endpoint
+    def borrow_spare(self, hosts: HostMesh) -> HostMesh | None:
+        """Returns a spare of these hosts' pool. It is a spare again once its procs are stopped."""
+        pool, _ = place = self._places_of(hosts)[0]
+        index = None if place == _OWN_PLACE else native.control("lend_spare", pool=pool)
+        if index is None:
+            return None
+        self._borrowed.add((pool, index))
+        return HostMesh(Region(index), None, _pool=pool)
 
     @concurrent_endpoint
     async def stop_procs(self, procs: tuple[int, ...]) -> None:
@@ -187,6 +244,11 @@ class Controller(Actor):
             raise RuntimeError("the process that called this_host() has been stopped")
         return [self._places[hosts._beside]]
 
+    def _free_name(self, name: str) -> str:
+        taken = {*self._meshes.values(), *(each for each, _ in self._runs.values())}
+        candidates = itertools.chain([name], (f"{name}-{n}" for n in itertools.count(2)))
+        return next(each for each in candidates if each not in taken)
+
     def _check_lives(self, owner: Address) -> None:
         if not self._tree.lives(owner):
             raise RuntimeError("an actor that is being stopped cannot spawn")
@@ -198,8 +260,16 @@ class Controller(Actor):
                 # An actor that has lost its owner may hang, so the reply is not awaited.
                 agents([proc]).stop_actor.call_one(actor)
         self._meshes = {mesh: name for mesh, name in self._meshes.items() if procs.isdisjoint(mesh)}
+        returned = self._borrowed & {self._places.get(proc) for proc in procs}
+        self._borrowed -= returned
         for proc in procs:
             self._hosts.pop(proc, None)
             self._places.pop(proc, None)
+            self._listed_gpus.pop(proc, None)
+        self._gpus.keep(self._tree.lives)
+        for owner in [each for each in self._runs if not self._tree.lives(each)]:
+            native.control("end_output", number=self._runs.pop(owner)[1])
         if procs:
             await in_thread(native.control, "stop_procs", procs=list(procs))
+        for pool, index in returned:
+            native.control("take_back_spare", pool=pool, index=index)

@@ -14,6 +14,8 @@ from .errors import MeshFailure
 # An address is (proc, actor). The actor number PROC stands for the process itself.
 Address = tuple[int, int]
 PROC = 0
+# A host, given as its pool and its index in that pool.
+Place = tuple[str, int]
 
 
 class _Member(NamedTuple):

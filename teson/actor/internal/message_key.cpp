@@ -6,6 +6,7 @@
 #include <optional>
 #include <utility>
 
+#include <fmt/format.h>
 #include <openssl/evp.h>
 
 #include "teson/base/check.h"
@@ -67,6 +68,14 @@ MessageKey::MessageKey(std::string_view job_secret)
     : key_(hmac_sha256(job_secret, std::as_bytes(std::span(message_key_label)))),
       nonce_prefix_(static_cast<std::uint32_t>(entropy64())),
       next_nonce_(entropy64()) {}
+
+std::string MessageKey::derive_secret(std::string_view purpose) const {
+  const std::string_view key(reinterpret_cast<const char*>(key_.data()), key_.size());
+  std::string digits;
+  for (const std::byte byte : hmac_sha256(key, std::as_bytes(std::span(purpose))))
+    digits += fmt::format("{:02x}", std::to_integer<int>(byte));
+  return digits;
+}
 
 void MessageKey::seal(net::PayloadWriter& writer, Destination to, std::span<const Bytes> pieces) {
   std::size_t bytes = writer.size() + sizeof(Seal);

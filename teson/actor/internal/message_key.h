@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <string>
 #include <string_view>
 
 #include "teson/base/error.h"
@@ -31,6 +32,8 @@ class MessageKey {
   void seal(net::PayloadWriter& writer, Destination to, std::span<const Bytes> pieces);
   /// Returns the message without its seal, or `invalid`.
   Result<Bytes> open(Destination to, Bytes sealed) const;
+  /// Returns 64 hexadecimal digits that all processes of the job can compute, and so need not send.
+  std::string derive_secret(std::string_view purpose) const;
 
  private:
   const std::array<std::byte, 32> key_;

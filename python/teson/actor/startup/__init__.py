@@ -15,6 +15,7 @@ import sysconfig
 
 from .. import services
 from ..native import PACKAGE
+from . import gpus
 
 # With this folder on the module path, `import monarch` loads Tesón.
 MONARCH_FOLDER = str(PACKAGE / "monarch" / "site")
@@ -52,6 +53,7 @@ def adopt_program() -> None:
     program = json.loads(os.environ.pop(_PROGRAM_VARIABLE))
     sys.argv = program["argv"]
     services.program_id = program["id"]
+    gpus.hide_reserved()
     if program["in_container"]:
         _check_python(program["python"])
         sys.path = program["path"] + sys.path

@@ -300,6 +300,12 @@ TESON_EXPORT void teson_script_still_waiting() {
   ++script().waits;
 }
 
+/// The arguments are fields of job::ServiceReport.
+TESON_EXPORT void teson_script_served(std::int64_t calls, double waiting_seconds, bool is_idle) {
+  worker::ScriptRank& rank = script().rank;
+  rank.report_service({rank.order().replica, calls, waiting_seconds, is_idle});
+}
+
 TESON_EXPORT void teson_script_validation_loss(double loss) {
   script().rank.report_validation_loss(loss);
 }

@@ -25,6 +25,7 @@
 #include "teson/data/text_reader.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/serves_calls.h"
 #include "teson/job/summary.h"
 
 namespace teson::apps {
@@ -159,6 +160,7 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
     arguments.overrides.emplace_back("cluster.audit_cost=0");
   }
   if (arguments.lanes) options.emplace_back("lanes=given");
+  if (arguments.session.hosts.are_borrowed) options.emplace_back(job::serves_calls_option);
   if (!options.empty()) arguments.overrides.push_back("script.options=" + job::toml_value(options));
   if (arguments.accepts_changes)
     arguments.session.hosts.variables.emplace_back("TESON_ACCEPT_CHANGES=1");
@@ -242,6 +244,8 @@ void add_launch(Commands& commands) {
   command->add_flag("--accept-changes", arguments->accepts_changes,
                     "Resume with the script's present settings and code, although they differ "
                     "from the run's");
+  // It is hidden, since only spawn_replicated gives it.
+  command->add_flag("--serve-calls", arguments->session.hosts.are_borrowed)->group("");
 }
 
 }  // namespace teson::apps

@@ -87,6 +87,7 @@ Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, R
     journal.warning(fmt::format("the controller was lost; '{}' takes over", host_name()));
   // Only agents that this session has not started outlive it.
   if (lease || hosts.listen.empty() || !hosts.names.empty() || hosts.from_here) return {};
+  if (hosts.are_borrowed) return {};  // a successor would have no program to serve
   if (may_leave_allocation_idle(hosts.count))
     journal.warning(
         "scontrol does not run here, so with --no-kill, the SLURM job would outlast "

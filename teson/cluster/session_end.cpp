@@ -13,6 +13,7 @@
 #include "teson/cluster/resume.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
+#include "teson/job/serves_calls.h"
 #include "teson/report/page.h"
 
 namespace teson::cluster {
@@ -116,7 +117,7 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
   // As under torchrun, standard output has only what the ranks print.
   if (!recovery_policy(config).owns_ranks) ::dup2(STDERR_FILENO, STDOUT_FILENO);
   if (!is_checking()) {
-    show_summary(config, end, summary);
+    if (!job::serves_calls(config)) show_summary(config, end, summary);
     if (end.kind == job::EndKind::completed) show_sample(config, paths);
     make_report(paths, summary.steps, journal.committed_before());
   }

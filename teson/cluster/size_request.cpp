@@ -46,12 +46,11 @@ std::string to_json(const SizeRequest& request) {
 Result<std::string> size_response(const Result<JobSize>& size) {
   if (!size && size.error().kind != ErrorKind::invalid) return Failure(size.error());
   if (!size) return dump_json({{"refused", size.error().message}});
-  return dump_json({{"replicas", size->replicas},
-                    {"training", size->training},
-                    {"starting", size->starting},
-                    {"leaving", size->leaving},
-                    {"waiting", size->waiting},
-                    {"drained", size->drained}});
+  nlohmann::ordered_json json = {{"replicas", size->replicas}, {"training", size->training},
+                                 {"starting", size->starting}, {"leaving", size->leaving},
+                                 {"waiting", size->waiting},   {"drained", size->drained}};
+  if (size->hosts_wanted > 0) json["hosts_wanted"] = size->hosts_wanted;
+  return dump_json(json);
 }
 
 Result<JobSize> parse_size_response(std::string_view line) {

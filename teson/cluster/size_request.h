@@ -27,6 +27,9 @@ struct JobSize {
   int leaving = 0;  ///< including all that are still on a drained host
   int waiting = 0;  ///< for a host
   std::vector<std::string> drained{};
+  /// Of a replicated actor on its program's hosts: how many hosts its replicas need, plus those of
+  /// its hosts that it avoids. Otherwise 0.
+  int hosts_wanted = 0;
 };
 
 /// Safe on any input. It returns nothing for a line that is no such request, and `invalid` for one

@@ -38,17 +38,20 @@ class RunObserver {
   /// The replica has obeyed WorkerControl::leave_at_boundary, and only waits to be ended.
   virtual void left(std::int32_t replica, std::uint64_t instance, std::int64_t step) = 0;
   virtual void printed(const PrintedLine& line) = 0;
+  virtual void served(const ServiceReport& report) = 0;
   /// A script has measured its validation loss.
   virtual void evaluated(std::int64_t step, double loss) = 0;
   /// Has the run's records uploaded, and tells whether the bucket has them up to this step yet.
   /// `invalid` if another run has taken the bucket's prefix over.
   virtual Result<bool> upload_records(std::int64_t step) = 0;
-  using endpoints = actor::Endpoints<
-      &RunObserver::step_committed, &RunObserver::checkpoint_ended, &RunObserver::saving,
-      &RunObserver::states_differ, &RunObserver::slow, &RunObserver::checkpoint_damaged,
-      &RunObserver::starting, &RunObserver::listening, &RunObserver::entered,
-      &RunObserver::finished, &RunObserver::failed, &RunObserver::left, &RunObserver::audited,
-      &RunObserver::printed, &RunObserver::evaluated, &RunObserver::upload_records>;
+  using endpoints =
+      actor::Endpoints<&RunObserver::step_committed, &RunObserver::checkpoint_ended,
+                       &RunObserver::saving, &RunObserver::states_differ, &RunObserver::slow,
+                       &RunObserver::checkpoint_damaged, &RunObserver::starting,
+                       &RunObserver::listening, &RunObserver::entered, &RunObserver::finished,
+                       &RunObserver::failed, &RunObserver::left, &RunObserver::audited,
+                       &RunObserver::printed, &RunObserver::evaluated, &RunObserver::upload_records,
+                       &RunObserver::served>;
 };
 
 /// Where the ranks of a replica group listen, by shard.

@@ -1,6 +1,7 @@
 #include "teson/job/failure_ledger.h"
 
 #include <algorithm>
+#include <span>
 
 #include "teson/base/contains.h"
 
@@ -62,7 +63,7 @@ int FailureLedger::tries_alike(int replica, Duration window) const {
   const FailureRow& failure = rows_[static_cast<std::size_t>(index)];
   int tries = 0;
   Instant began{};
-  for (const FailureRow& row : rows_) {
+  for (const FailureRow& row : std::span(rows_).subspan(first_try_)) {
     if (row.injected || row.step != failure.step || row.cause != failure.cause) continue;
     if (tries > 0 && row.detected - began < window) continue;
     ++tries;

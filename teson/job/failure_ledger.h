@@ -50,6 +50,8 @@ class FailureLedger {
   /// The replacement's first commit.
   void rejoined(int replica, Instant at);
 
+  /// The job has got past its failures so far, although it may have committed no step.
+  void got_past() { first_try_ = rows_.size(); }
   /// How many tries have ended as the newest failure of `replica` did: for its cause, and without a
   /// step committed beyond its `step`. What one cause strikes within `window` is one try, however
   /// many replicas. 0: it was put in on purpose.
@@ -71,6 +73,7 @@ class FailureLedger {
   std::map<int, Instant> injections_;
   std::map<int, Instant> spawns_;
   std::int64_t step_ = 0;
+  std::size_t first_try_ = 0;  ///< earlier rows are no tries at the present step
 };
 
 }  // namespace teson::job

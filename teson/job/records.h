@@ -58,6 +58,7 @@ struct StepMetric {
   bool has_curve = true;  ///< otherwise TensorBoard omits it, and the report takes its median
 
   bool is_in(const StepRecord& record) const {
+    if (record.is_empty) return false;
     return !is_optional || !(std::isnan(record.*field) || record.*field == StepRecord{}.*field);
   }
 };
@@ -95,6 +96,7 @@ enum class EventKind : std::uint8_t {
   rewound,
   audit,
   hardware,
+  waited,
 };
 
 /// Where the time of a restart went, in the order of its phases.
@@ -120,7 +122,7 @@ struct EventRecord {
   std::optional<double> loss;  ///< of an evaluation
   std::optional<double> audit_ms;
   /// How long training stood still: for a checkpoint, or before a failure, or a session's end
-  /// or start.
+  /// or start; or while a replicated actor waited for calls.
   std::optional<double> stall_ms;
   /// Before a start, or a failure, whose `step` is the furthest ever.
   std::optional<std::int64_t> newest_step;

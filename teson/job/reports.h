@@ -23,6 +23,14 @@ struct StepReport {
   std::int64_t steps_planned = 0;          ///< by a script; 0: not known
 };
 
+/// The leader of a replicated actor is between two calls. It reports that about once a second.
+struct ServiceReport {
+  std::int32_t replica = 0;
+  std::int64_t calls = 0;      ///< journaled calls that the state includes
+  double waiting_seconds = 0;  ///< for calls, since its last report
+  bool is_idle = false;        ///< it has found no call to run
+};
+
 /// A line that a script has printed. All workers print the same lines outside items, and more than
 /// one may report them, so those have a place in the order of the run.
 struct PrintedLine {

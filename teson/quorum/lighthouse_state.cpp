@@ -238,6 +238,7 @@ void LighthouseState::handle(Link link, const Beat& beat) {
     if (is_work && stage_ == Stage::running && !round_ && peer->member) {
       patience_.on_pause(now_ - peer->progress_at);
     }
+    if (last.phase == Phase::waiting_for_calls) patience_.on_waiting(now_ - peer->progress_at);
     if (peer->member && peer->level) patience_.on_step(beat.step, now_);
     peer->progress_at = now_;
   }

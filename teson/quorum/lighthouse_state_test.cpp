@@ -589,6 +589,16 @@ TEST_F(LighthouseStateTest, the_long_wait_covers_a_hundred_usual_steps) {
   EXPECT_EQ(stall({{link, Phase::checkpointing}}, hours(1), 3), 120 * 20);
 }
 
+TEST_F(LighthouseStateTest, waiting_for_calls_is_no_hang_and_does_not_lengthen_the_long_wait) {
+  make(1);
+  const Link link = join(1, 0);
+  for (std::int64_t step = 0; step < 3; ++step) {
+    stall({{link, Phase::waiting_for_calls}}, std::chrono::minutes(20), step);
+    stall({{link, Phase::checkpointing}}, std::chrono::seconds(20), step);
+  }
+  EXPECT_EQ(stall({{link, Phase::checkpointing}}, hours(1), 3), 120 * 20);
+}
+
 TEST_F(LighthouseStateTest, members_that_keep_waiting_for_each_other_get_twice_as_long_each_time) {
   using std::chrono::seconds;
   make(2);

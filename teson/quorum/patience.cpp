@@ -27,8 +27,12 @@ void Patience::on_step(std::int64_t step, Instant now) {
   const Instant before = std::exchange(stepped_at_, now);
   const std::int64_t steps = step - std::exchange(step_, step);
   if (before == Instant{}) return;
-  const Duration took = (now - before) / steps;
+  const Duration took = std::max(now - before, Duration()) / steps;
   usual_step_ = usual_step_ == Duration() ? took : std::min(took, 2 * usual_step_);
+}
+
+void Patience::on_waiting(Duration time) {
+  if (stepped_at_ != Instant{}) stepped_at_ += time;
 }
 
 void Patience::on_hang(std::int64_t step, const std::set<std::uint64_t>& stalled,

@@ -22,6 +22,8 @@ class Patience {
   void on_epoch(std::int64_t step, Instant now);
   /// A member has committed this step.
   void on_step(std::int64_t step, Instant now);
+  /// The job has waited so long for calls, which is no part of a step's time.
+  void on_waiting(Duration time);
   /// A member was expelled for a hang after `step`. `stalled` stood still beside it.
   void on_hang(std::int64_t step, const std::set<std::uint64_t>& stalled, bool was_long_wait);
   /// The lighthouse itself has slept. Moves the `starts` of its waits forward, and with one of them

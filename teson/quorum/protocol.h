@@ -28,11 +28,12 @@ enum class Phase : std::uint8_t {
   waiting_for_peers,
   applying,
   checkpointing,
-  script,  ///< in a user's script, whose progress is any activity of its process
-  item     ///< the same, within an item of a round
+  script,            ///< in a user's script, whose progress is any activity of its process
+  item,              ///< the same, within an item of a round
+  waiting_for_calls  ///< the same, in a replicated actor that has no work
 };
 inline bool is_in_script(Phase phase) {
-  return phase == Phase::script || phase == Phase::item;
+  return phase == Phase::script || phase == Phase::item || phase == Phase::waiting_for_calls;
 }
 std::string_view to_string(Phase phase);
 

@@ -31,7 +31,7 @@ bool ScriptWatch::may_pause(Phase phase, std::span<const Watched> members, const
                             Instant now) {
   if (!is_in_script(phase)) return false;
   const Watched* const last = last_to_wait(members);
-  if (last == nullptr) return phase == Phase::script;
+  if (last == nullptr) return phase != Phase::item;
   return now - last->progress_at <= patience.short_wait(Phase::script);
 }
 

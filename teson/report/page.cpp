@@ -142,9 +142,9 @@ Json headline_of(const Run& run) {
   job::Summary summary = run.summary.value_or(job::Summary{});
   if (!run.summary && !run.steps.empty()) {
     summary.tokens = run.steps.back().tokens;
-    summary.loss_last = run.steps.back().loss;
     double tokens = 0, seconds = 0;
     for (const auto& step : run.steps) {
+      if (!step.is_empty) summary.loss_last = step.loss;
       tokens += step.tokens_per_s * step.seconds;
       seconds += step.seconds;
     }

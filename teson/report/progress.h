@@ -13,6 +13,9 @@ struct NewestStep {
 };
 std::optional<NewestStep> newest_step(const job::RunPaths& paths);
 
+/// When a replicated actor was last recorded between two calls, in seconds since 1970.
+std::optional<std::int64_t> newest_service(const std::vector<job::EventRecord>& events);
+
 /// That of a live or killed run goes on beyond its last event, up to its newest step.
 Timeline timeline_so_far(const job::RunPaths& paths, std::vector<job::EventRecord> events);
 

@@ -100,19 +100,28 @@ Result<std::string> prometheus_text(const fs::path& run) {
   if (!job::is_script(config) || config.train.steps != job::steps_unknown)
     text.gauge("steps_planned", "Steps in all.", config.train.steps);
   text.gauge("replicas_planned", "Replicas that shall train.", replicas);
+  const Timeline timeline = timeline_so_far(paths, events);
+  const auto served = newest_service(events);
+  if (served) {
+    text.gauge("served_time_seconds", "When it was last between two calls, in seconds since 1970.",
+               *served);
+    text.gauge("replicas", "Replicas that serve.",
+               timeline.presence.empty() ? 0 : timeline.presence.back().replicas);
+  }
   if (const auto newest = newest_step(paths)) {
     const job::StepRecord& step = newest->record;
     text.gauge("step", "Newest committed step.", step.step);
     text.gauge("step_time_seconds", "When that was, in seconds since 1970.", newest->seconds);
-    text.gauge("replicas", "Replicas that committed it.", step.replicas);
-    text.gauge("loss", "Its loss, in nats a token.", step.loss);
-    text.gauge("tokens_per_second", "Its speed.", step.tokens_per_s);
+    if (!served) text.gauge("replicas", "Replicas that committed it.", step.replicas);
+    if (!step.is_empty) {
+      text.gauge("loss", "Its loss, in nats a token.", step.loss);
+      text.gauge("tokens_per_second", "Its speed.", step.tokens_per_s);
+    }
   }
   const SavedStep saved = newest_checkpoint(events);
   text.gauge("checkpoint_step", "Step of the newest complete checkpoint.", saved.step);
   text.gauge("checkpoint_time_seconds", "When it was saved, in seconds since 1970.", saved.seconds);
   text.describe("time_spent_seconds", "gauge", "The run's wall time, by what it went to.");
-  const Timeline timeline = timeline_so_far(paths, events);
   for (const auto& [part, seconds] : timeline.time.parts())
     text.add("time_spent_seconds", seconds, "part", enum_name(part));
   text.describe("failures_total", "counter", "Failures, by cause.");

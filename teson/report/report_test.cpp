@@ -299,6 +299,32 @@ TEST(TimeAccount, a_rollback_reaches_into_stopped_and_killed_sessions) {
   expect_parts(timeline, {{useful_steps, 20}, {startup, 3}, {repeated_steps, 9}});
 }
 
+// A replicated actor works for 40 s in all. It is idle for an hour before its failure, and for two
+// hours after that, in which it answers calls for 10 s and takes no step.
+TEST(TimeAccount, waiting_for_calls_is_not_lost) {
+  using enum EventKind;
+  const Timeline timeline = make_timeline({
+      event(0, started),
+      at_step(10, epoch, 0),
+      at_step(140, waited, 0, 100),
+      at_step(3740, waited, 0, 3600),
+      at_step(3741, failure, 5, 3601),
+      at_step(3750, epoch, 5),
+      at_step(3750, rejoin, 5),
+      at_step(10'960, waited, 0, 7200),
+      at_step(10'961, finished, 5, 10'821),
+  });
+  using enum TimePart;
+  expect_parts(timeline, {{useful_steps, 40},
+                          {startup, 10},
+                          {waiting_for_calls, 10'900},
+                          {detection, 1},
+                          {restarts, 9},
+                          {shutdown, 1}});
+  EXPECT_NEAR(timeline.time.goodput().value(), 40.0 / 61, 1e-9);
+  EXPECT_NEAR(timeline.failures.at(0).seconds_lost, 10, 1e-6);
+}
+
 TEST(TimeAccount, a_run_without_steps_has_no_goodput) {
   const auto timeline =
       make_timeline({event(0, EventKind::started), event(9, EventKind::finished)});

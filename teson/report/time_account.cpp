@@ -8,12 +8,22 @@ namespace teson::report {
 double TimeAccount::advance(double at, std::int64_t step) {
   double seconds = std::max(0.0, at - counted_);
   counted_ += seconds;
+  if (const double waited = std::min(seconds, waiting_for_calls_); waited > 0) {
+    parts_[TimePart::waiting_for_calls] += waited;
+    waiting_for_calls_ -= waited;
+    seconds -= waited;
+  }
   while (!stalls_.empty() && stalls_.begin()->first < step) {
     const double stall = std::min(seconds, stalls_.extract(stalls_.begin()).mapped());
     parts_[TimePart::checkpoints] += stall;
     seconds -= stall;
   }
   return seconds;
+}
+
+void TimeAccount::served(double at, double waiting_seconds) {
+  served_at_ = at;
+  waiting_for_calls_ += waiting_seconds;
 }
 
 void TimeAccount::wait(double at, TimePart part) {
@@ -38,6 +48,14 @@ void TimeAccount::train(double at, std::int64_t step) {
 void TimeAccount::stop(double step_end, std::int64_t step, TimePart rest,
                        std::optional<TimePart> slowdown) {
   const auto base = std::exchange(base_, std::nullopt);
+  // A replicated actor's calls are useful, also those after its last step.
+  if (served_at_ > counted_) {
+    step_end = std::max(step_end, served_at_);
+    if (!base || step <= *base) {
+      parts_[TimePart::useful_steps] += advance(step_end, step);
+      waiting_ = rest;
+    }
+  }
   // Without a step, the wait before it goes on.
   if (!base || step <= *base || step_end < counted_) return;
   const auto steps = static_cast<double>(step - *base);
@@ -62,7 +80,9 @@ double TimeAccount::seconds_lost() const {
 
 std::optional<double> TimeAccount::goodput() const {
   if (useful_.empty()) return std::nullopt;
-  return parts_.at(TimePart::useful_steps) / counted_;
+  const auto waited = parts_.find(TimePart::waiting_for_calls);
+  const double wanted = counted_ - (waited != parts_.end() ? waited->second : 0);
+  return wanted > 0 ? parts_.at(TimePart::useful_steps) / wanted : 1;
 }
 
 }  // namespace teson::report

@@ -13,6 +13,7 @@ enum class TimePart : std::uint8_t {
   startup,
   checkpoints,
   shutdown,
+  waiting_for_calls,
   detection,
   restarts,
   waiting_for_hosts,
@@ -33,11 +34,14 @@ class TimeAccount {
   /// Unless the job trains, the time from now on is this part.
   void wait(double at, TimePart part);
   void saved(std::int64_t step, double stall_seconds) { stalls_[step] += stall_seconds; }
+  /// A replicated actor was serving at `at`, and had waited so long for calls since the last time.
+  void served(double at, double waiting_seconds);
 
   const std::map<TimePart, double>& parts() const { return parts_; }
   double seconds_lost() const;
   std::int64_t steps_lost() const { return steps_lost_; }
-  /// The useful share of the time; unset if no step was seen, or none is left.
+  /// The useful share of the time that was not spent waiting for calls; unset if no step was seen,
+  /// or none is left.
   std::optional<double> goodput() const;
 
  private:
@@ -45,7 +49,8 @@ class TimeAccount {
     std::int64_t base = 0, last = 0;  ///< the step before it, and its last one
     double step_seconds = 0;
   };
-  /// Returns the time since the last call, less the stalls of checkpoints before `step`.
+  /// Returns the time since the last call, less the waiting for calls, and less the stalls of
+  /// checkpoints before `step`.
   double advance(double at, std::int64_t step);
 
   std::map<TimePart, double> parts_;
@@ -56,6 +61,8 @@ class TimeAccount {
   std::map<std::int64_t, double> stalls_;  ///< by step; not counted yet
   std::optional<double> usual_step_seconds_;
   std::int64_t steps_lost_ = 0;
+  double served_at_ = 0;
+  double waiting_for_calls_ = 0;  ///< not counted yet
 };
 
 }  // namespace teson::report

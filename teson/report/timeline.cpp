@@ -194,6 +194,8 @@ class TimelineReader {
       time_.wait(at, restarts);
     } else if (kind == finished) {
       time_.stop(at - stall, step, shutdown, slowdown());
+    } else if (kind == waited) {
+      time_.served(at, stall);
     } else if (kind == checkpoint) {
       time_.saved(step, stall);
       saved_step_ = step;

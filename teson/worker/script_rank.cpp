@@ -89,6 +89,10 @@ void ScriptRank::report_validation_loss(double loss) const {
   (void)process_.observer().cast<&job::RunObserver::evaluated>(step(), loss);
 }
 
+void ScriptRank::report_service(const job::ServiceReport& report) const {
+  (void)process_.observer().cast<&job::RunObserver::served>(report);
+}
+
 void ScriptRank::exit(const Error& error) {
   // However a rehearsal ends, the stop before it stands.
   const bool has_stopped = rounds_ && rounds_->stopped();

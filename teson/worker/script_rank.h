@@ -41,6 +41,7 @@ class ScriptRank {
   /// For the controller's terminal. Threads: any.
   void print(const job::PrintedLine& line) const;
   void report_validation_loss(double loss) const;
+  void report_service(const job::ServiceReport& report) const;
 
   /// Ends the process, after an error of the script or of its rounds.
   [[noreturn]] void exit(const Error& error);

@@ -36,7 +36,7 @@ CheckpointTimer::CheckpointTimer(const job::Config& config, const FailureRate& r
       validation_steps_(validation_steps(config)) {}
 
 void CheckpointTimer::entered(std::int64_t parameters) {
-  pending_ = false;
+  has_unsaved_calls_ |= std::exchange(pending_, false);
   step_ = -1;
   calm_.reset();
   requested_.reset();
@@ -48,17 +48,33 @@ bool CheckpointTimer::committed(std::int64_t step, double seconds, Instant at, b
   if (commits_.size() < timed_commits_max || commits_.contains(step)) commits_[step] = at;
   if (std::exchange(step_, step) == step) return false;  // every replica reports it
   step_seconds_ = seconds;
-  if (!calm_) calm_ = {step, at};
-  if (requested_ && !pending_) measure_stall({step, at});
+  const Commit commit{step, at - waited_};
+  if (!calm_) calm_ = commit;
+  if (requested_ && !pending_) measure_stall(commit);
   // The workers write those of checkpoint.every unasked, so only their stall is measured.
   const bool is_due = enabled_ ? to_seconds(at - *since_) >= interval_seconds(is_validating, at)
                                : every_ > 0 && (step + 1) % every_ == 0;
   if (pending_ || !is_due) return false;
   pending_ = true;
-  requested_ = {step, at};
+  requested_ = commit;
   since_ = at;
   commits_.clear();
+  has_unsaved_calls_ = false;
   return enabled_;
+}
+
+bool CheckpointTimer::served(const job::ServiceReport& report, Instant at) {
+  if (!since_) since_ = validated_ = at;
+  waited_ += from_seconds(report.waiting_seconds);
+  const auto calls_before = std::exchange(calls_, report.calls);
+  has_unsaved_calls_ |= calls_before.value_or(report.calls) != report.calls;
+  if (!enabled_ || pending_ || !has_unsaved_calls_) return false;
+  if (to_seconds(at - *since_) < interval_seconds(/*is_validating=*/false, at)) return false;
+  pending_ = true;
+  since_ = at;
+  commits_.clear();
+  has_unsaved_calls_ = false;
+  return true;
 }
 
 void CheckpointTimer::measure_stall(Commit commit) {
@@ -82,6 +98,7 @@ bool CheckpointTimer::ended(std::int64_t step, bool written, Instant at, Duratio
     last_write_seconds_ = seconds;
   }
   since_ = at;
+  has_unsaved_calls_ |= !written;
   if (is_automatic && !validates_all_ &&
       to_seconds(at - validated_) < validation_interval_seconds())
     return false;

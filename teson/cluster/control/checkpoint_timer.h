@@ -7,6 +7,7 @@
 #include "teson/base/clock.h"
 #include "teson/cluster/control/failure_rate.h"
 #include "teson/job/config.h"
+#include "teson/job/reports.h"
 
 namespace teson::cluster {
 
@@ -26,6 +27,8 @@ class CheckpointTimer {
   void entered(std::int64_t parameters);
   /// A step that took `seconds` was committed. Returns whether to request a checkpoint now.
   bool committed(std::int64_t step, double seconds, Instant at, bool is_validating = false);
+  /// The same between the calls of a replicated actor, which change its state without a step.
+  bool served(const job::ServiceReport& report, Instant at);
   /// A checkpoint was written or has failed, whoever asked for it. `copy_time`: until another host
   /// has it too. Returns whether to validate it, which most automatic ones come too soon for.
   bool ended(std::int64_t step, bool written, Instant at, Duration copy_time = {});
@@ -35,7 +38,7 @@ class CheckpointTimer {
  private:
   struct Commit {
     std::int64_t step = 0;
-    Instant at{};
+    Instant at{};  ///< on a clock that stands still while a replicated actor waits for calls
   };
 
   void measure_stall(Commit commit);
@@ -61,6 +64,9 @@ class CheckpointTimer {
   std::optional<Instant> since_;
   /// The first commits since the last request: the checkpoint will be of one of them.
   std::map<std::int64_t, Instant> commits_;
+  Duration waited_{};  ///< for calls, in all
+  std::optional<std::int64_t> calls_;
+  bool has_unsaved_calls_ = false;
 };
 
 }  // namespace teson::cluster

@@ -123,5 +123,18 @@ TEST(CheckpointTimer, a_request_is_repeated_after_a_membership_change) {
   EXPECT_TRUE(timer.committed(4, 1, second(201)));
 }
 
+TEST(CheckpointTimer, a_replicated_actor_saves_new_calls_once_and_then_rests) {
+  const FailureRate rate;
+  CheckpointTimer timer(job::parse_config("checkpoint.interval = '60s'", "job").value(), rate);
+  std::vector<int> requests;
+  for (int clock = 0; clock < 10'000; ++clock) {
+    const int calls = clock < 10 ? 0 : clock < 5000 ? 1 : 2;
+    if (!timer.served({.calls = calls, .waiting_seconds = 1}, second(clock))) continue;
+    requests.push_back(clock);
+    timer.ended(std::ssize(requests), true, second(clock));
+  }
+  EXPECT_THAT(requests, testing::ElementsAre(60, 5000));
+}
+
 }  // namespace
 }  // namespace teson::cluster

@@ -121,6 +121,9 @@ class Controller::Observer final : public job::RunObserver {
   void printed(const job::PrintedLine& line) override {
     post([=](Controller& self) { self.run_.journal.printed(line); });
   }
+  void served(const job::ServiceReport& report) override {
+    post([=](Controller& self) { self.on_served(report); });
+  }
   void evaluated(std::int64_t step, double loss) override {
     post([=](Controller& self) { self.run_.journal.evaluated(step, loss); });
   }
@@ -461,6 +464,16 @@ void Controller::on_committed(const job::StepReport& report) {
   const bool is_validating = evaluation_ && evaluation_->is_busy();
   if (checkpoint_timer_.committed(step.step, step.seconds, report.committed, is_validating))
     workers_.checkpoint_now();
+}
+
+// A replicated actor may go without a step for days, so this stands in for a commit.
+void Controller::on_served(const job::ServiceReport& report) {
+  if (run_.is_ending) return;
+  run_.journal.served(report);
+  parts_.groups.history().served(report);
+  if (run_.is_folder_stalled) return;
+  workers_.keep_standbys(report.replica);
+  if (checkpoint_timer_.served(report, now())) workers_.checkpoint_now();
 }
 
 void Controller::on_first_commit() {

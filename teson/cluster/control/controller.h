@@ -76,6 +76,7 @@ class Controller {
   void record(const std::vector<job::StepReport>& reports);
 
   void on_committed(const job::StepReport& report);
+  void on_served(const job::ServiceReport& report);
   void on_first_commit();
   void on_checkpoint(job::CheckpointReport report);
   void on_entered(const job::EnteredReport& report);

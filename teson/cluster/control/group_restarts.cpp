@@ -64,6 +64,11 @@ GroupRestarts::GroupRestarts(const job::Config& config, int machines)
       all_(run_policy(config)),
       give_up_max_(std::max(1, machines / machines_for_each_given_up)) {}
 
+void GroupRestarts::served(const job::ServiceReport& report) {
+  if (report.is_idle || report.calls > furthest_call_) failures_.got_past();
+  furthest_call_ = std::max(furthest_call_, report.calls);
+}
+
 GroupRestarts::Diagnosis GroupRestarts::diagnose_start(const GroupEnd& end) {
   // The others' deaths were counted, and its next life loads the checkpoint.
   if (lost_donors(end)) return {};

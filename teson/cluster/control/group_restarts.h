@@ -15,6 +15,7 @@
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 #include "teson/job/failure_ledger.h"
+#include "teson/job/reports.h"
 #include "teson/quorum/protocol.h"
 #include "teson/reliability/policy.h"
 
@@ -93,6 +94,8 @@ class GroupRestarts {
 
   /// The group has the state and works.
   void entered(int replica) { at_start_.erase(replica); }
+  /// A replicated actor may go without a step for days, and still get past its failures.
+  void served(const job::ServiceReport& report);
   /// How many the job has now, if that is not cluster.replicas.
   void set_replicas(int replicas) { replicas_ = replicas; }
   /// The next start is counted as of now. `failed`: the run cannot go on, and why.
@@ -119,6 +122,7 @@ class GroupRestarts {
   int replicas_ = config_.cluster.replicas;
   job::FailureLedger failures_;
   std::vector<std::string> failure_hosts_;  ///< for each row of failures_
+  std::int64_t furthest_call_ = 0;
   actor::RestartBudget all_;
   std::map<int, actor::RestartBudget> at_start_;  ///< of groups that have not entered yet
   std::map<std::string, actor::RestartBudget> on_host_;

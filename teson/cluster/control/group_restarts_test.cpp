@@ -97,6 +97,19 @@ TEST_F(Restarts, a_step_in_between_forgives_what_was_before) {
   }
 }
 
+TEST_F(Restarts, a_replicated_actor_gets_past_a_failure_by_a_new_call_or_by_having_none) {
+  commit(1);
+  for (int failure = 1; failure <= 20; ++failure) {
+    ASSERT_TRUE(killed(0, SIGABRT));
+    restarts->served({.calls = std::min(failure, 10), .is_idle = failure > 10});
+  }
+  for (int tries = 1; tries < 4; ++tries) {
+    ASSERT_TRUE(killed(0, SIGABRT));
+    restarts->served({.calls = 10});  // a replay
+  }
+  EXPECT_FALSE(killed(0, SIGABRT));
+}
+
 TEST_F(Restarts, a_kill_is_mostly_somebody_elses_and_has_more_tries) {
   commit(1);
   for (int tries = 1; tries < 10; ++tries)

@@ -94,6 +94,14 @@ int Resizer::nodes_needed() const {
   return std::min(nodes, run_.hosts.count_min);
 }
 
+JobSize Resizer::size() const {
+  JobSize size = scaling_.size_of(slots());
+  if (!run_.hosts.are_borrowed || run_.hosts.count == 0) return size;
+  const auto avoided = run_.acts_on_health() ? cordon_.census().bad : scaling_.drained();
+  size.hosts_wanted = scaling_.nodes_for(scaling_.replicas()) + static_cast<int>(avoided.size());
+  return size;
+}
+
 Scaling::Fleet Resizer::fleet() const {
   const bool is_scheduled = run_.scheduler != nullptr && run_.hosts.names.empty();
   std::set<std::string> unusable;
@@ -107,7 +115,8 @@ Scaling::Fleet Resizer::fleet() const {
           .is_slurm_job =
               run_.hosts.from_here || (is_scheduled && run_.renewal() != Scheduler::Renewal::grow),
           .unusable = std::move(unusable),
-          .elastic_nodes_min = run_.has_elastic_group() ? run_.hosts.count_min : 0};
+          .elastic_nodes_min = run_.has_elastic_group() ? run_.hosts.count_min : 0,
+          .may_borrow = run_.hosts.are_borrowed};
 }
 
 Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {

@@ -33,7 +33,7 @@ class Resizer {
   Result<SizeChange> preview(const SizeRequest& request) const;
   /// Takes up the request, which `steer` then carries out.
   Result<void> accept(const SizeRequest& request);
-  JobSize size() const { return scaling_.size_of(slots()); }
+  JobSize size() const;
   /// Adds and removes replicas. Returns whether it has scheduled a start.
   bool steer();
   void on_left(Group& group, std::uint64_t instance, std::int64_t step);

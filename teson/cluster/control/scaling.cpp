@@ -142,7 +142,7 @@ Result<void> Scaling::drain(const std::string& host, const Fleet& fleet) {
                 console::printable(host), host_list({fleet.hosts.begin(), fleet.hosts.end()}));
   }
   const int needed = config_->cluster.min_replicas;
-  if (const int fit = after.replicas_on(fleet); fit < needed) {
+  if (const int fit = after.replicas_on(fleet); fit < needed && !fleet.may_borrow) {
     return fail(ErrorKind::invalid,
                 "without '{}' there is room for {}; add a healthy host of another name "
                 "first, with `teson host --join RUN`",

@@ -28,6 +28,7 @@ class Scaling {
     bool is_slurm_job = false;         ///< so no more are going to come by themselves
     std::set<std::string> unusable{};  ///< unhealthy hosts that have no replica and get none
     int elastic_nodes_min = 0;         ///< if set, the only replica fits on so many hosts
+    bool may_borrow = false;           ///< so a drain may wait for a host that is not there yet
   };
   struct Slot {
     enum class State : std::uint8_t {

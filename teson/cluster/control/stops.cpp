@@ -10,6 +10,7 @@
 #include "teson/base/signal_name.h"
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/resume.h"
+#include "teson/job/serves_calls.h"
 
 namespace teson::cluster {
 namespace {
@@ -86,7 +87,8 @@ void Stops::stop_in_time(const std::string& why) {
   const char* const how = !recovery_policy(run_.config).owns_checkpoints
                               ? ": stopping the script"
                               : ": ending at the next step boundary, with a checkpoint";
-  if (!is_stopping_) run_.journal.warning(why + how);
+  // That is how a replicated actor's program ends it.
+  if (!is_stopping_ && !job::serves_calls(run_.config)) run_.journal.warning(why + how);
   if (!kill_deadline_) kill_deadline_ = grace_end();
   stop_at_boundary();
   end_if_nobody_lives();  // all wait for machines
@@ -207,6 +209,7 @@ void Stops::refuse_futile_requeue(std::int64_t saved_before) {
 void Stops::warn_of_short_notice() {
   const auto measured = budget_.measured();
   if (!measured || has_warned_of_notice_ || is_stopping_) return;
+  if (job::serves_calls(run_.config)) return;  // its journal has what a checkpoint lacks
   auto limit = run_.scheduler != nullptr ? run_.scheduler->eviction_limit() : std::nullopt;
   if (!limit || budget_.grace() < limit->time)
     limit = {budget_.grace(), "cluster.grace_seconds", "Raise that"};

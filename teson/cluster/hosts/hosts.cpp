@@ -215,7 +215,7 @@ Result<void> check_hosts(const HostsWanted& wanted) {
   TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
   const bool has_srun = wanted.from_here || (wanted.names.empty() && wanted.listen.empty());
   const bool has_ssh = !wanted.names.empty() && wanted.container.srun_options().empty();
-  if (wanted.container && (wanted.count == 0 || (!has_srun && !has_ssh))) {
+  if (wanted.container && (wanted.count == 0 || (!has_srun && !has_ssh && !wanted.are_borrowed))) {
     return fail(ErrorKind::invalid,
                 "--container applies to the agents that SLURM starts (--nodes), or, if it is a "
                 "command, to those of --hosts. Start your own agents inside their containers");
@@ -285,7 +285,8 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
                                            const std::set<std::string>& excluded, Events events) {
   std::unique_ptr<Hosts> hosts(new Hosts(system, wanted, folder.paths().controller()));
   TESON_TRY(const auto address, listen_address(wanted));
-  const bool adopts = !wanted.start_anew && !job::has_begun(folder.paths());
+  // A replicated actor's checkpoint is of no use without its journal, which only this host has.
+  const bool adopts = !wanted.start_anew && !wanted.are_borrowed && !job::has_begun(folder.paths());
   hosts->copies_ = std::make_shared<FolderCopies>(folder.paths(), config, adopts, wanted.keeps,
                                                   wanted.count, events.say);
   hosts->roster_ = std::make_shared<HostRoster>(
@@ -301,6 +302,7 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   auto commands = agent_commands(wanted, folder.paths(), config.run.name,
                                  fmt::format("{} {}", hosts->address_.to_string(), folder.secret()),
                                  program_folder(), excluded);
+  if (wanted.are_borrowed) return hosts;
   events.say(fmt::format(
       "waiting for {} at {}{}", counted(wanted.count, "machine"), hosts->address_.to_string(),
       commands.empty() && std::getenv(pods_job_variable) == nullptr

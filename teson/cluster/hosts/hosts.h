@@ -59,6 +59,8 @@ struct HostsWanted {
   std::vector<std::string> variables;  ///< for the workers, as after --env
   bool is_takeover = false;            ///< their agents have served a controller that was lost
   bool replaces_first_node = false;    ///< their agents have waited for one that never came
+  /// They are an actor program's, which starts their agents, and may lend the run its spares.
+  bool are_borrowed = false;
   DeepCheck deep_check;
 
   /// Whether the agents are started in the SLURM job that this process belongs to.

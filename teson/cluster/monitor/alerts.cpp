@@ -48,13 +48,18 @@ void Alerts::add(const job::StepRecord& step) {
   constexpr double stall_steps = 5;
   step_ = step.step;
   progress_at_ = now();
-  stall_ = std::max(stall_min_, from_seconds(stall_steps * step.seconds));
+  stall_ = usual_stall_ = std::max(stall_min_, from_seconds(stall_steps * step.seconds));
   if (const auto spike = spikes_.add(step)) {
     add(Alert{"loss_spike",
               fmt::format("step {}: loss {:.4g} (usually {:.4g}), gradient norm {:.4g} ({:.4g})",
                           step.step, spike->loss.found, spike->loss.usual,
                           spike->gradient_norm.found, spike->gradient_norm.usual)});
   }
+}
+
+void Alerts::served() {
+  progress_at_ = now();
+  if (stall_) stall_ = usual_stall_;
 }
 
 std::vector<Alert> Alerts::take_due(bool is_last) {

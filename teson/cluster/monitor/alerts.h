@@ -33,6 +33,8 @@ class Alerts {
   void add(Alert alert);
   void add(const job::EventRecord& event);
   void add(const job::StepRecord& step);
+  /// A replicated actor has finished a call, or has none to run. That counts as progress.
+  void served();
   std::vector<Alert> take_due(bool is_last = false);
   std::int64_t step() const { return step_; }
 
@@ -47,7 +49,8 @@ class Alerts {
   job::SpikeDetector spikes_;
   std::int64_t step_ = 0;
   Instant progress_at_{};
-  std::optional<Duration> stall_;  ///< after which the next alert is due
+  Duration usual_stall_ = stall_min_;  ///< for the first alert of a stall
+  std::optional<Duration> stall_;      ///< after which the next alert is due
 };
 
 }  // namespace teson::cluster

@@ -41,5 +41,18 @@ TEST(AlertsTest, a_stall_is_told_ever_more_seldom_and_slow_steps_get_longer) {
   EXPECT_EQ(minutes_with_alerts(), std::vector{50});
 }
 
+TEST(AlertsTest, an_idle_replicated_actor_has_stalled_only_once_it_is_silent) {
+  TestClock clock;
+  Alerts alerts(std::chrono::minutes(10));
+  alerts.add(job::EventRecord{.kind = job::EventKind::started});
+  for (int minute = 0; minute < 300; ++minute) {
+    clock.advance(std::chrono::minutes(1));
+    alerts.served();
+    EXPECT_TRUE(alerts.take_due().empty());
+  }
+  clock.advance(std::chrono::minutes(10));
+  EXPECT_EQ(alerts.take_due().at(0).event, "no_progress");
+}
+
 }  // namespace
 }  // namespace teson::cluster

@@ -26,6 +26,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/job/parallel_rules.h"
 #include "teson/job/python_batches.h"
+#include "teson/job/serves_calls.h"
 #include "teson/weights/provide_base.h"
 
 namespace teson::cluster {
@@ -201,7 +202,8 @@ Result<void> prepare_data(Draft& draft) {
   if (job::is_script(config)) {
     if (draft.hosts.container) return {};
     TESON_TRY(const auto python, model_python(config));
-    if (!is_checking()) console::tell("python: {}\n", python.string());
+    if (!is_checking() && !job::serves_calls(config))
+      console::tell("python: {}\n", python.string());
     return {};
   }
   if (job::has_corpus(config)) {

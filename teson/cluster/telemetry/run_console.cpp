@@ -15,6 +15,7 @@
 #include "teson/cluster/recovery_policy.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/job/event_fields.h"
+#include "teson/job/serves_calls.h"
 
 namespace teson::cluster {
 namespace {
@@ -180,7 +181,7 @@ double RunConsole::tokens_left() const {
 
 void RunConsole::draw_progress(const plan::Utilization& utilization, int replicas_alive,
                                int failures, const std::set<int>& coming_back) {
-  if (!summary_.has_steps() || is_checking()) return;
+  if (!summary_.has_steps() || is_checking() || job::serves_calls(config_)) return;
   if (!recovery_policy(config_).owns_ranks) return;  // such a script draws its own
   const double rate = summary_.recent_tokens_per_s();
   console::Progress progress{.step = summary_.figures().steps,

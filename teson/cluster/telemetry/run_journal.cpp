@@ -18,6 +18,7 @@ using job::EventKind;
 
 // A process whose connection has ended is most often dead, and its exit says why: until then.
 constexpr Duration cause_wait = std::chrono::milliseconds(50);
+constexpr Duration waiting_interval_max = std::chrono::minutes(1);
 
 // These figures are the report's own, so that the two agree.
 void sum_up_run(const std::vector<job::EventRecord>& events, job::Summary& summary) {
@@ -80,12 +81,28 @@ Result<std::unique_ptr<RunJournal>> RunJournal::open(const job::RunPaths& paths,
 }
 
 void RunJournal::write(job::EventRecord event, std::optional<Instant> at) {
+  write_waiting();
   const Instant now = teson::now();
   event.at = at.value_or(now);
   event.wall_ns = wall_ns() - (now - event.at).count();
   records_.write(event);
   console_.show(event);
   if (monitor_ != nullptr) monitor_->alerts().add(event);
+}
+
+void RunJournal::write_waiting() {
+  const auto waiting = std::exchange(waiting_, std::nullopt);
+  if (!waiting) return;
+  // The live report of a young session needs it more often.
+  waiting_due_ = now() + std::min((now() - summary_.began()) / 20, waiting_interval_max);
+  write({.kind = EventKind::waited, .stall_ms = 1000 * waiting->seconds}, waiting->until);
+}
+
+void RunJournal::served(const job::ServiceReport& report) {
+  waiting_ = {now(), waiting_.value_or(Waiting()).seconds + report.waiting_seconds};
+  if (step_start_) step_start_->waiting_seconds += report.waiting_seconds;
+  if (now() >= waiting_due_) write_waiting();
+  if (monitor_ != nullptr) monitor_->alerts().served();
 }
 
 void RunJournal::started(const std::string& how, const std::string& successor) {
@@ -213,7 +230,8 @@ job::StepRecord RunJournal::with_derived_metrics(const job::StepReport& report) 
   // After a restart from a checkpoint nothing is kept, and that time counts for the failure.
   const bool has_restarted = report.incarnation > incarnation_ && summary_.has_steps();
   if (!has_restarted && step_start_ && step_start_->epoch != step.epoch) {
-    const double seconds = to_seconds(report.committed - step_start_->at);
+    step.waiting_seconds = std::max(step.waiting_seconds, step_start_->waiting_seconds);
+    const double seconds = to_seconds(report.committed - step_start_->at) - step.waiting_seconds;
     if (seconds > step.seconds) step.tokens_per_s *= step.seconds / seconds;
     step.seconds = std::max(step.seconds, seconds);
   }
@@ -241,7 +259,8 @@ void RunJournal::committed(const job::StepReport& report) {
   if (goes_back) evaluated_ = std::min(evaluated_, step.step - 1);
   step_start_ = StepStart{at, step.epoch};
   last_step_skipped_ = step.skipped;
-  const bool had_diverged = std::exchange(has_diverged_, step.has_diverged());
+  const bool had_diverged = has_diverged_;
+  if (!step.is_empty) has_diverged_ = step.has_diverged();
   if (step.skipped) {
     warning("step {}: the loss or the gradient is not finite; the step was skipped", step.step);
   } else if (has_diverged_ && !had_diverged && !recovery_policy(config_).owns_checkpoints) {

@@ -81,6 +81,8 @@ class RunJournal {
   /// One rank's report of a committed step; every rank sends one, the first of a step counts. In a
   /// higher incarnation the history goes back to the step before the reported one.
   void committed(const job::StepReport& report);
+  /// A replicated actor's time between calls is recorded before the next event, and every minute.
+  void served(const job::ServiceReport& report);
   /// The validation loss after a step; of one that was measured before it is passed over.
   void evaluated(std::int64_t step, double loss);
   void checkpoint(const job::CheckpointReport& report);
@@ -144,6 +146,7 @@ class RunJournal {
              RunRecords::Files files, job::RecordTotals totals);
   /// At an instant that may have passed; by default now.
   void write(job::EventRecord event, std::optional<Instant> at = std::nullopt);
+  void write_waiting();
   /// Of planned faults up to this step.
   void note_injections(std::int64_t step_max = std::numeric_limits<std::int64_t>::max());
   bool count_failure(int replica, const std::string& cause, Instant at);
@@ -169,8 +172,16 @@ class RunJournal {
   struct StepStart {
     Instant at{};
     std::uint64_t epoch = 0;
+    double waiting_seconds = 0;  ///< for calls, since then
   };
   std::optional<StepStart> step_start_;
+  /// The time of a replicated actor's newest report, and its waiting that has no event yet.
+  struct Waiting {
+    Instant until{};
+    double seconds = 0;
+  };
+  std::optional<Waiting> waiting_;
+  Instant waiting_due_{};
   bool last_step_skipped_ = false, has_diverged_ = false;
   std::string checkpoint_trouble_;  ///< that the last checkpoint reported
 

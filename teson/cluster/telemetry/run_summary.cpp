@@ -41,6 +41,7 @@ void RunSummary::committed(const job::StepRecord& step, Instant at, bool goes_ba
                    : std::llround(step.tokens_per_s * step.seconds);
     }
     tokens_timed_ += tokens;
+    waiting_seconds_ += step.waiting_seconds;
     // Reports may arrive in bursts, so times are averaged rather than rates.
     const double per_token = std::max(to_seconds(at - last_commit_), step.seconds) /
                              static_cast<double>(std::max<std::int64_t>(tokens, 1));

@@ -47,8 +47,10 @@ class RunSummary {
   std::int64_t committed_before() const { return committed_before_; }
   Instant began() const { return began_; }
   bool has_steps() const { return first_commit_.has_value(); }
-  /// From the session's first commit to its newest.
-  double seconds_trained() const { return to_seconds(last_commit_ - *first_commit_); }
+  /// From the session's first commit to its newest, without the waiting for calls.
+  double seconds_trained() const {
+    return to_seconds(last_commit_ - *first_commit_) - waiting_seconds_;
+  }
   /// From the session's newest commit to `at`.
   double stall_ms(Instant at) const {
     return has_steps() ? to_ms(at - std::min(at, last_commit_)) : 0;
@@ -68,6 +70,7 @@ class RunSummary {
   std::optional<Instant> first_commit_;
   Instant last_commit_{};
   std::int64_t tokens_timed_ = 0;  ///< between these two
+  double waiting_seconds_ = 0;
   double recent_tokens_per_s_ = 0, recent_step_seconds_ = 0;
   std::map<std::pair<int, int>, std::int64_t> memory_peaks_;  ///< by replica and shard, bytes
 };

@@ -204,7 +204,7 @@ function replicas(run, index) {
 
 const nameOf = share => share.what.replaceAll('_', ' ');
 function largestLoss(run) {
-  const [largest] = run.time.shares.filter(share => share.what !== 'useful_steps').sort((a, b) => b.seconds - a.seconds);
+  const [largest] = run.time.shares.filter(share => !['useful_steps', 'waiting_for_calls'].includes(share.what)).sort((a, b) => b.seconds - a.seconds);
   if (!largest) return null;
   const interval = run.is_torchrun ? "the script's save interval" : 'checkpoint.interval';
   const remedies = {

@@ -84,7 +84,8 @@ std::size_t ScriptReplica::first_item(int lane) const {
 
 Result<std::string> ScriptReplica::compute(const Item& item) const {
   return in_script([&] {
-    membership_->set_phase(quorum::Phase::item);
+    const bool waits = round_->kind == Round::Kind::poll;
+    membership_->set_phase(waits ? quorum::Phase::waiting_for_calls : quorum::Phase::item);
     const std::chrono::milliseconds heartbeat(config_.cluster.heartbeat_ms);
     if (round_->kind == Round::Kind::step)
       active_until_ = now() + microbatch_heartbeats_max * heartbeat;

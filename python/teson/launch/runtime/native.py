@@ -132,6 +132,7 @@ def declare(library: ctypes.CDLL) -> None:
         "still_waiting": (None,),
         "host_memory": (c_int64,),
         "validation_loss": (None, c_double),
+        "served": (None, c_int64, c_double, c_bool),
     }.items():
         function = getattr(library, f"teson_script_{name}")
         function.restype = result

@@ -260,7 +260,8 @@ if __name__ == "__main__":
 
 def test_sigterm_to_an_idle_program_saves(case, spawn):
     (case.folder / "program.py").write_text(IDLE_PROGRAM)
-    run = start(case, "program.py", env={"PYTHONPATH": os.pathsep.join(sys.path)})
+    variables = {"PYTHONPATH": os.pathsep.join(sys.path), "TESON_ACTOR_DIR": "actors"}
+    run = start(case, "program.py", env=variables)
     run.wait_text("idle")
     wait_until(lambda: lines(case.folder / "run", "metrics.jsonl"), 30, run.text)
     run.process.terminate()

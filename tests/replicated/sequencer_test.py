@@ -158,16 +158,15 @@ def test_the_link_serves_only_those_who_know_the_secret():
         served.release()
         link.send([b"<", link.recv_bytes(), b">"])
 
-    listener = Listener("127.0.0.1", echo)
-    host, port, _ = listener.description.split()
+    listener = Listener("secret", echo)
     with pytest.raises((ConnectionError, EOFError)):
-        Link.connect(f"{host} {port} another")
-    with socket.create_connection((host, int(port))) as stranger:
+        Link.connect(f"{listener.port} another")
+    with socket.create_connection(("127.0.0.1", listener.port)) as stranger:
         stranger.sendall(b"\xff" * 8)
         while stranger.recv(1000):
             pass
     assert not served.acquire(blocking=False)
-    link = Link.connect(listener.description)
+    link = Link.connect(f"{listener.port} secret")
     message = os.urandom(20 << 20)
     link.send_bytes(message)
     assert link.recv_bytes() == b"<" + message + b">"

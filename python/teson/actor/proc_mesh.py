@@ -194,6 +194,7 @@ class HostMesh(Mesh):
         run_dir: str | os.PathLike[str],
         replicas: int = 1,
         shards: int = 1,
+        gpus: Sequence[int] | None = None,
         options: Sequence[str] = (),
         journal_bytes_max: int = 8 << 30,
         **kwargs: object,
@@ -201,14 +202,15 @@ class HostMesh(Mesh):
         """Starts `cls(*args, **kwargs)` as a fault-tolerant training job on these hosts.
 
         The result is a mesh of one actor, whose answered calls have taken effect exactly once. The
-        same `run_dir` resumes the actor. `options` are further options of `teson launch`, and
+        same `run_dir` resumes the actor. It takes the last GPUs of each host, one for each worker,
+        unless `gpus` lists their numbers. `options` are further options of `teson launch`, and
         `journal_bytes_max` limits the disk space of the calls that are kept for a replay.
         """
         services.check_program(self._program, self)
         # That package is built on this one, and an ordinary program never needs it.
         front = importlib.import_module("teson.replicated.front")
         settings = front.Settings(
-            name, self, os.fspath(run_dir), replicas, shards, options, journal_bytes_max
+            name, self, os.fspath(run_dir), replicas, shards, gpus, options, journal_bytes_max
         )
         return cast(A, front.spawn(settings, cls, args, kwargs))
 

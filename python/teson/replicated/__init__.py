@@ -9,6 +9,8 @@ The manual is docs/guides/replicated_actors.md. A call takes this way:
 4. With its next request, the leader returns the answer. The sequencer syncs the call's outcome,
    and only then lets the front reply.
 
+placement.py gives the job its hosts and GPUs, from those of the program.
+
 The workers' state has the number of the next call. So workers that resume from a checkpoint simply
 ask for the calls that came after it.
 

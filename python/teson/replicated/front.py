@@ -13,8 +13,10 @@ from teson.actor.actor import endpoints_of
 from teson.actor.message import script
 from teson.launch.calls import Failure
 
+from .host_agent import secret_of
 from .journal import DamagedJournal, Journal
 from .link import Greeting, Link, Listener, Request
+from .placement import Plan, place
 from .pruning import Pruner
 from .sequencer import Sequencer
 from .settings import Settings
@@ -38,7 +40,7 @@ def spawn(settings: Settings, cls: type, args: tuple[object, ...], kwargs: dict[
         forwards[name] = _forward(name, method.is_read_only)
     constructor = message.dumps((cls, args, kwargs), f"{cls.__name__} with its arguments")
     front = type(cls.__name__, (Front,), forwards)
-    return process.this_proc().spawn(settings.name, front, settings, constructor)
+    return process.this_proc().spawn(settings.name, front, settings, place(settings), constructor)
 
 
 def _forward(name: str, is_read: bool) -> Any:
@@ -51,8 +53,13 @@ def _forward(name: str, is_read: bool) -> Any:
 class Front(Actor):
     """Each subclass has the endpoints of one user's class, so members here have reserved names."""
 
-    def __init__(self, settings: Settings, constructor: bytes) -> None:
-        self._teson_server = _Server(settings, constructor)
+    def __init__(self, settings: Settings, plan: Plan, constructor: bytes) -> None:
+        self._teson_placement = plan.placement
+        try:
+            self._teson_server = _Server(settings, plan, constructor)
+        except BaseException:
+            plan.placement.stop()
+            raise
 
     async def _teson_call(
         self, name: str, args: tuple[object, ...], kwargs: dict[str, object], is_read: bool
@@ -63,8 +70,10 @@ class Front(Actor):
             raise Failure(*failure).error()
         return value
 
-    def __cleanup__(self, error: Exception | None) -> None:
+    async def __cleanup__(self, error: Exception | None) -> None:
         self._teson_server.close(has_failed=error is not None)
+        if process.is_running():
+            await self._teson_placement.stop()
 
 
 def _encode_call(name: str, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
@@ -79,8 +88,9 @@ def _encode_call(name: str, args: tuple[object, ...], kwargs: dict[str, object])
 class _Server:
     """Owns the journal, the job, and the workers' links."""
 
-    def __init__(self, settings: Settings, constructor: bytes) -> None:
+    def __init__(self, settings: Settings, plan: Plan, constructor: bytes) -> None:
         self._constructor = constructor
+        self._in_container = plan.in_container
         try:
             self._journal = Journal(Path(settings.run_dir, "journal"), settings.journal_bytes_max)
         except BlockingIOError:
@@ -88,12 +98,12 @@ class _Server:
                 f"another replicated actor is using '{settings.run_dir}'; stop that actor, or give "
                 "another run_dir"
             ) from None
-        self._job = TrainingJob(settings)
+        self._job = TrainingJob(settings, plan)
         pruner = Pruner(self._journal, settings.checkpoints, self._job.request_checkpoint)
         self._instance = context().actor_instance
         self.sequencer = Sequencer(self._journal, pruner, self._instance.abort)
-        self._listener = Listener("127.0.0.1", self._serve)
-        self._job.start(self._listener.description, self._on_end_of_job)
+        self._listener = Listener(secret_of("link", settings.run_dir), self._serve)
+        self._job.start(self._listener.port, self._on_end_of_job)
 
     def _serve(self, link: Link) -> None:
         try:
@@ -101,7 +111,7 @@ class _Server:
         except DamagedJournal as error:
             self.sequencer.fail(str(error))
             return
-        environment = startup.environment(in_container=False)
+        environment = startup.environment(self._in_container)
         greeting = Greeting(environment, script.program, self._constructor, outcome)
         link.send_bytes(pickle.dumps(greeting))
         while True:

@@ -6,7 +6,6 @@ gets an `Order` back, again and again. Every request may be repeated.
 
 from __future__ import annotations
 
-import secrets
 import select
 import socket
 import struct
@@ -18,7 +17,8 @@ from typing import Any, Callable, NamedTuple
 
 from teson.actor.message.script import Program
 
-# This variable gives the workers the front's host, port and secret.
+# This variable gives the workers a port on loopback, and a secret. On other hosts than the front's,
+# that port is the entrance of a tunnel (tunnel.py).
 VARIABLE = "TESON_REPLICATED_LINK"
 # The front holds a request for this long, so an idle leader soon notices a stop or a replacement.
 WAIT_SECONDS = 0.25
@@ -27,8 +27,6 @@ NO_CALL = 0  # Call 0 is the constructor, which no order contains.
 LENGTH = struct.Struct("<Q")
 _ORDER = struct.Struct("<qQ")  # the key, and the size of the outcome
 _HANDSHAKE_SECONDS = 30.0
-# A connection to a lost host ends after about a minute.
-_KEEP_ALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 6}
 
 
 class Greeting(NamedTuple):
@@ -71,17 +69,14 @@ class Link:
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEP_ALIVE.items():
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
         self._poll = select.poll()
         self._poll.register(connection, select.POLLIN)
 
     @staticmethod
     def connect(description: str) -> Link:
         """`description` is the value of VARIABLE."""
-        host, port, secret = description.split()
-        link = Link(socket.create_connection((host, int(port)), _HANDSHAKE_SECONDS))
+        port, secret = description.split()
+        link = Link(socket.create_connection(("127.0.0.1", int(port)), _HANDSHAKE_SECONDS))
         link.authenticate(secret, answer_challenge, deliver_challenge)
         return link
 
@@ -141,12 +136,11 @@ class Link:
 class Listener:
     """Accepts links, and calls `serve` for each authenticated one on a thread of its own."""
 
-    def __init__(self, host: str, serve: Callable[[Link], None]) -> None:
+    def __init__(self, secret: str, serve: Callable[[Link], None]) -> None:
         self._serve = serve
-        self._secret = secrets.token_hex(32)
-        family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        self._socket = socket.create_server(address[:2], family=family, backlog=socket.SOMAXCONN)
-        self.description = f"{host} {self._socket.getsockname()[1]} {self._secret}"
+        self._secret = secret
+        self._socket = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+        self.port: int = self._socket.getsockname()[1]
         threading.Thread(target=self._accept, name="replicated listener", daemon=True).start()
 
     def _accept(self) -> None:

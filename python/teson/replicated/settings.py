@@ -12,6 +12,7 @@ from teson.actor import HostMesh
 _JOURNAL_BYTES_MIN = 1 << 20
 _ENDS_THE_JOB = "the program decides when the actor ends"
 _LOSES_CALLS = "the journal would not match; use a new run_dir"
+_OF_THE_PROGRAM = "the actor uses its program's hosts, so give it to `teson run` or to the job"
 # These options of `teson launch` do not fit an actor, for the given reasons.
 _REFUSED_OPTIONS = {
     "--run-dir": "give run_dir=",
@@ -23,6 +24,10 @@ _REFUSED_OPTIONS = {
     "--dry-run": _ENDS_THE_JOB,
     "--start-anew": _LOSES_CALLS,
     "--rewind": _LOSES_CALLS,
+    "--gpus-per-node": "give gpus=",
+    **dict.fromkeys(("--nodes", "--hosts", "--spares", "--on", "--sbatch"), _OF_THE_PROGRAM),
+    **dict.fromkeys(("--listen", "--from-here", "--container"), _OF_THE_PROGRAM),
+    **dict.fromkeys(("--encrypt", "--interface", "--health", "--deep-check"), _OF_THE_PROGRAM),
 }
 
 
@@ -33,6 +38,7 @@ class Settings:
     run_dir: str
     replicas: int
     shards: int
+    gpus: Sequence[int] | None
     options: Sequence[str]
     journal_bytes_max: int
 
@@ -48,6 +54,8 @@ class Settings:
             value = getattr(self, name)
             if type(value) is not int or value < least:
                 raise ValueError(f"{name}: expected an int of at least {least:,}, found {value!r}")
+        if self.gpus is not None and not _are_positions(self.gpus):
+            raise ValueError(f"gpus: expected distinct numbers such as [4, 5], found {self.gpus!r}")
         if isinstance(self.options, str) or not all(isinstance(x, str) for x in self.options):
             raise TypeError(f"options: expected a list of strings, found {self.options!r}")
         for word in self.options:
@@ -55,12 +63,22 @@ class Settings:
             if option in _REFUSED_OPTIONS:
                 raise ValueError(f"options: {option} is not allowed: {_REFUSED_OPTIONS[option]}")
 
+    def value_of(self, setting: str) -> str:
+        """Returns what the options set this key of the configuration to, or an empty string."""
+        found = ""
+        for word in self.options:
+            key, _, value = word.removeprefix("--set=").partition("=")
+            if key.strip() == setting:
+                found = value.strip("\"' ")
+        return found
+
     @property
     def checkpoints(self) -> Path:
         """The folder in which the job's checkpoints appear."""
-        folder = Path(self.run_dir, "checkpoints")
-        for word in self.options:
-            key, _, value = word.removeprefix("--set=").partition("=")
-            if key.strip() == "checkpoint.dir":
-                folder = Path(value.strip("\"' "))
-        return folder
+        return Path(self.value_of("checkpoint.dir") or Path(self.run_dir, "checkpoints"))
+
+
+def _are_positions(gpus: object) -> bool:
+    if not isinstance(gpus, Sequence) or not all(type(each) is int and each >= 0 for each in gpus):
+        return False
+    return len(set(gpus)) == len(gpus)

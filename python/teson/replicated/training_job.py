@@ -12,9 +12,11 @@ import threading
 from pathlib import Path
 from typing import Any, Callable
 
+from teson.actor.proc_mesh import result_of
 from teson.program import PROGRAM, program_environment, stop_with_parent
 
-from . import link
+from .host_agent import job_environment
+from .placement import Plan
 from .settings import Settings
 
 _INTERRUPTED = 130  # cluster::ExitStatus
@@ -24,46 +26,53 @@ _RESTART_SECONDS = 0.5
 class TrainingJob:
     """The job gets SIGTERM when the program dies, and then saves."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, plan: Plan) -> None:
         self._settings = settings
+        self._plan = plan
         self._folder = Path(settings.run_dir, "journal")
         self._process: subprocess.Popen[bytes] | None = None
         self._starting = threading.Lock()
         self._is_stopping = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def start(self, link_description: str, on_end: Callable[[str | None], bool]) -> None:
+    def start(self, link_port: int, on_end: Callable[[str | None], bool]) -> None:
         """`on_end` gets the job's error, or None after a signal, and says whether to restart."""
+        output = Path(result_of(self._plan.placement.start.call_one(link_port)))
+        environment = job_environment(self._settings.run_dir, link_port, self._plan.gpus)
         self._thread = threading.Thread(
-            target=self._supervise, args=(link_description, on_end), daemon=True
+            target=self._supervise, args=(environment, output, on_end), daemon=True
         )
         self._thread.start()
 
     def _command(self) -> list[str]:
         settings = self._settings
+        # The workers load the program's pickles, so they need its Python, or else the image's.
+        python = [] if self._plan.in_container else [f"--set=model.python={sys.executable}"]
         return [
-            *(str(PROGRAM), "launch", "--run-dir", settings.run_dir),
+            *(str(PROGRAM), "launch", "--serve-calls", "--run-dir", settings.run_dir),
             *("--replicas", str(settings.replicas), "--shards", str(settings.shards)),
-            *("--env", link.VARIABLE, *settings.options),
+            *(*python, *self._plan.options, *settings.options),
             *("--module", "teson.replicated.worker"),
         ]
 
-    def _supervise(self, link_description: str, on_end: Callable[[str | None], bool]) -> None:
+    def _supervise(
+        self, environment: dict[str, str], output: Path, on_end: Callable[[str | None], bool]
+    ) -> None:
         while True:
             try:
-                error = self._run(link_description)
+                error = self._run(environment, output)
             except OSError as problem:
                 error = f"cannot start `teson launch`: {problem}"
             if self._is_stopping.is_set() or not on_end(error):
                 return
             self._is_stopping.wait(_RESTART_SECONDS)
 
-    def _run(self, link_description: str) -> str | None:
+    def _run(self, environment: dict[str, str], output: Path) -> str | None:
         """Runs the job until it ends. Returns its error, or None if a signal has ended it."""
         error_file = self._folder / "job_error"
-        environment = program_environment(error_file=str(error_file))
-        environment |= {link.VARIABLE: link_description, "TESON_PYTHON": sys.executable}
-        with (self._folder / "job_lock").open("ab") as lock:
+        environment = program_environment(environment, str(error_file))
+        environment["TESON_PYTHON"] = sys.executable
+        with (self._folder / "job_lock").open("ab") as lock, output.open("ab") as shown:
             # The job inherits this lock. An earlier program's job may still be saving.
             fcntl.flock(lock, fcntl.LOCK_EX)
             error_file.write_bytes(b"")
@@ -75,6 +84,8 @@ class TrainingJob:
                     self._command(),
                     env=environment,
                     stdin=subprocess.DEVNULL,
+                    stdout=shown,
+                    stderr=shown,
                     pass_fds=[lock.fileno()],
                     start_new_session=True,
                     preexec_fn=stop_with_parent,

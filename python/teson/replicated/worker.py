@@ -14,6 +14,7 @@ from typing import Callable
 from teson.actor import codec, services, startup
 from teson.actor.message import script
 from teson.launch import Refusal, current
+from teson.launch.runtime import process
 from teson.launch.step.loop_scope import LoopScope
 from teson.launch.step.rounds import Claims, Item, Round, RoundKind
 from teson.launch.step.runner import StepRunner
@@ -23,6 +24,7 @@ from .link import NO_CALL, VARIABLE, WAIT_SECONDS, Greeting, Link, Order, Reques
 
 # After this long without a reply, the leader ends its round, so that nobody takes it for hung.
 _REPLY_SECONDS = 4 * WAIT_SECONDS
+_REPORT_SECONDS = 1.0
 
 
 class FrontClient:
@@ -63,6 +65,24 @@ class FrontClient:
             return b""
 
 
+class ServiceReports:
+    """The leader tells the controller that it serves, and how long it has waited for calls."""
+
+    def __init__(self) -> None:
+        self._waiting_seconds = 0.0
+        self._due = 0.0
+
+    def note(self, request: Request, reply: bytes, seconds: float) -> None:
+        """The front has taken so long over this request."""
+        self._waiting_seconds += seconds
+        if time.monotonic() < self._due:
+            return
+        is_idle = request.takes_call and bool(reply) and Order.of(reply).key == NO_CALL
+        process.worker().library.teson_script_served(request.number, self._waiting_seconds, is_idle)
+        self._waiting_seconds = 0.0
+        self._due = time.monotonic() + _REPORT_SECONDS
+
+
 class CallLoop:
     """Fetches and runs calls. One iteration of the job's loop lasts until the next step."""
 
@@ -71,6 +91,7 @@ class CallLoop:
         self._workers = runner.workers
         self._front = front
         self._callee = callee
+        self._reports = ServiceReports()
         self._answer: Answer | None = callee.answer_of_constructor  # until the front has it
         self._claims: Claims = {}  # on the call that has just run
 
@@ -112,7 +133,10 @@ class CallLoop:
                 answered=answer.key if answer else None,
                 outcome=codec.encode(answer.outcome) if answer and answer.outcome else b"",
             )
-            return self._front.exchange(request, answer)
+            began = time.monotonic()
+            reply = self._front.exchange(request, answer)
+            self._reports.note(request, reply, time.monotonic() - began)
+            return reply
 
         sharding = self._runner.sharding
         compute = partial(sharding.compute_wave, RoundKind.once, exchange) if sharding else exchange

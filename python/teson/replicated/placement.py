@@ -1,0 +1,223 @@
+"""Gives a replicated actor's job its share of the program's hosts, spares and GPUs.
+
+The job keeps its own controller, beside the front. On the front's own host, that controller starts
+the workers itself. On any other host, a proc of the program runs the job's agent (host_agent.py).
+So the program's pool replaces a lost host as for any proc, and the job ends with the program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import dataclasses
+import re
+from pathlib import Path
+from typing import Any, Callable, NamedTuple, TypeVar
+
+from teson.actor import (
+    Actor,
+    ActorError,
+    HostMesh,
+    MeshFailure,
+    ProcMesh,
+    SupervisionError,
+    context,
+    endpoint,
+    process,
+    services,
+    this_proc,
+)
+from teson.actor.actor_mesh import controller
+from teson.actor.future import Future, in_thread
+from teson.actor.proc_mesh import result_of
+from teson.actor.shape import Region
+from teson.actor.startup import gpus
+
+from . import admin, layout, tunnel
+from .host_agent import GpuShare, HostAgent, describe_machine
+from .settings import Settings
+
+_LOOK_SECONDS = 1.0  # between two looks at the job's size, or for a spare
+_SESSION_SECONDS = 0.1  # between two looks for the job's next controller
+
+T = TypeVar("T")
+
+
+class Plan(NamedTuple):
+    """What the front needs to start the job."""
+
+    placement: Placement
+    options: list[str]  # of `teson launch`
+    gpus: GpuShare | None  # to which its controller is limited
+    in_container: bool
+
+
+def place(settings: Settings) -> Plan:
+    """Takes the hosts and GPUs, until `placement` is stopped."""
+    placement = this_proc().spawn(f"{_label(settings)}.placement", Placement, settings)
+    try:
+        return Plan(placement, *result_of(placement.prepare.call_one()))
+    except BaseException:
+        placement.stop().get()
+        raise
+
+
+def _label(settings: Settings) -> str:
+    """Returns the actor's name in the form that procs and log files need."""
+    return re.sub(r"^\W|[^\w.-]", "_", settings.name)[:48] or "_"
+
+
+def _as_this_actor(function: Callable[..., T], /, *args: object, **kwargs: object) -> Future[T]:
+    """Runs a function that blocks. The running actor owns what the function spawns."""
+    return in_thread(contextvars.copy_context().run, function, *args, **kwargs)
+
+
+@dataclasses.dataclass(eq=False)
+class _Host:
+    """One host of the job, and the agent that runs there now."""
+
+    mesh: HostMesh
+    is_borrowed: bool = False
+    name: str = ""
+    procs: ProcMesh | None = None
+    agent: HostAgent | None = None
+
+
+class Placement(Actor):
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._owner = services.own_proc, context().actor_instance.number
+        self._hosts: list[_Host] = []
+        self._share: GpuShare | None = None
+        self._link_port = 0
+        self._job_address = ""  # of its present controller
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._problem = ""  # the latest that the user was told of
+
+    def __supervise__(self, failure: MeshFailure) -> bool:
+        return True  # `_keep` learns of the failure from its own call.
+
+    @endpoint
+    async def prepare(self) -> tuple[list[str], GpuShare | None, bool]:
+        """Returns the other fields of a Plan."""
+        settings = self._settings
+        hosts = settings.hosts
+        is_local = hosts._beside == services.own_proc
+        if is_local:
+            machines = [await in_thread(describe_machine)]
+        else:
+            indices = hosts._region.ranks()
+            self._hosts = [_Host(dataclasses.replace(hosts, _region=Region(i))) for i in indices]
+            agents = await asyncio.gather(*map(self._start_agent, self._hosts))
+            machines = [await each for each in [agent.describe.call_one() for agent in agents]]
+        if request := layout.gpu_request(settings, machines):
+            reserving = controller().reserve_gpus.call_one(hosts, request, self._owner)
+            self._share = GpuShare(len(request.names), await in_thread(result_of, reserving))
+        options = layout.device_options(settings, self._share, is_local)
+        if is_local:
+            return options, self._share, False
+        given = await controller().options_of.call_one(hosts)
+        _, address = await in_thread(process.own_address)
+        options += layout.cluster_options(settings, address, given)
+        return options, None, bool(given.get("container"))
+
+    @endpoint
+    async def start(self, link_port: int) -> str:
+        """The front listens at this local port. Returns the file for the job's output."""
+        self._link_port = link_port
+        for host in self._hosts:
+            self._run(self._keep(host))
+        if self._hosts:
+            self._run(self._follow_job())
+        label, run_dir = _label(self._settings), self._settings.run_dir
+        return str(await controller().adopt_run.call_one(label, run_dir, self._owner))
+
+    def _run(self, coroutine: Any) -> None:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _start_agent(self, host: _Host) -> HostAgent:
+        """Waits for a spare if the host is lost, and raises RuntimeError if none comes."""
+        name = f"{_label(self._settings)}.host"
+        env = {gpus.EXEMPT_VARIABLE: "1"}
+        procs = host.procs = await _as_this_actor(host.mesh.spawn_procs, name=name, env=env)
+        (host.name,) = (await controller().hosts_of.call_one(procs._procs)).values()
+        host.agent = await _as_this_actor(procs.spawn, name, HostAgent, self._settings.run_dir)
+        return host.agent
+
+    async def _stop_agent(self, host: _Host) -> None:
+        host.agent = None
+        if procs := host.procs:
+            host.procs = None
+            await procs.stop()
+
+    async def _keep(self, host: _Host) -> None:
+        """Keeps an agent at one index of the program's hosts. A borrowed spare gets only one."""
+        while True:
+            try:
+                agent = host.agent or await self._start_agent(host)
+                await self._join(host)
+                await tunnel.carry(agent, self._link_port)
+            except (RuntimeError, ActorError, SupervisionError) as error:
+                self._warn(f"lacks a host, and keeps looking for one: {error}")
+                await asyncio.sleep(_LOOK_SECONDS)
+            await self._stop_agent(host)
+            if host.is_borrowed:
+                self._hosts.remove(host)
+                return
+
+    async def _join(self, host: _Host) -> None:
+        if host.agent and self._job_address:
+            with contextlib.suppress(SupervisionError):
+                await host.agent.join.call_one(self._job_address, host.name, self._share)
+
+    async def _follow_job(self) -> None:
+        """Sends the agents to each new controller of the job, and lends it the hosts it wants."""
+        run_dir = self._settings.run_dir
+        while True:
+            with contextlib.suppress(OSError):
+                async with admin.connect(run_dir) as ask:
+                    await ask("size")  # By now the controller has written its address.
+                    address = Path(run_dir, "controller").read_text()
+                    if address != self._job_address:
+                        self._job_address = address
+                        await asyncio.gather(*map(self._join, self._hosts))
+                    while True:
+                        await self._resize(ask)
+                        await asyncio.sleep(_LOOK_SECONDS)
+            await asyncio.sleep(_SESSION_SECONDS)
+
+    async def _resize(self, ask: admin.Ask) -> None:
+        """The job wants a further host after `teson scale` or `drain`, or for an unhealthy one."""
+        size = await ask("size")
+        missing = size.get("hosts_wanted", 0) - len(self._hosts)
+        borrowed = [host for host in self._hosts if host.is_borrowed and host.agent]
+        if missing > 0:
+            await self._borrow(missing)
+        elif missing < 0 and borrowed and not size["starting"] + size["leaving"] + size["waiting"]:
+            meshes = (await ask("ps"))["meshes"]
+            workers = (
+                each for mesh in meshes if mesh["name"] == "workers" for each in mesh["procs"]
+            )
+            busy = {each["host"] for each in workers}
+            for host in [each for each in borrowed if each.name not in busy][:-missing]:
+                self._warn(f"gives the spare host '{host.name}' back")
+                await self._stop_agent(host)
+
+    async def _borrow(self, count: int) -> None:
+        for _ in range(count):
+            mesh = await controller().borrow_spare.call_one(self._settings.hosts)
+            if mesh is None:
+                self._warn("needs another host, but the program has no spare")
+                return
+            self._problem = ""
+            host = _Host(mesh, is_borrowed=True)
+            self._hosts.append(host)
+            self._run(self._keep(host))
+
+    def _warn(self, problem: str) -> None:
+        if problem != self._problem:
+            self._problem = problem
+            services.warn(f"'{self._settings.name}' {problem}")

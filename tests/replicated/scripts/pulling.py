@@ -150,7 +150,8 @@ def spawn_learner():
 
 
 def spawn_generator(learner, dtype=torch.float32):
-    gpu = {"CUDA_VISIBLE_DEVICES": str(4 + next(generator_numbers))}
+    # An ordinary learner uses the first GPU, and a replicated one takes the last.
+    gpu = {"CUDA_VISIBLE_DEVICES": str(1 + next(generator_numbers))}
     procs = actor.this_host().spawn_procs(name="generator", env=gpu)
     return procs.spawn("generator", Generator, learner, dtype)
 

@@ -230,7 +230,6 @@ def test_an_idle_actor_admits_a_replacement_and_saves(case, spawn):
         _, workers = job_processes(case)
         os.kill(workers[0], signal.SIGKILL)
         wait_for_events(run, "rejoin", rejoins)
-    print([(each["kind"], each["time"]) for each in lines(run, "events.jsonl")])
     assert not events(run, "resumed")
     steps = len(lines(run, "metrics.jsonl"))
     time.sleep(3)

@@ -93,7 +93,7 @@ def test_a_read_changes_no_later_result(case, spawn, replicas, shards):
         found = []
         for seed in range(2):
             evaluations = [call(learner.untidy_evaluation) for _ in range(reads)]
-            assert evaluations == evaluations[:1] * reads
+            assert len(set(map(repr, evaluations))) == reads  # as with an ordinary actor
             assert all(len(values) == 8 for values, _ in evaluations)
             found += call(learner.update, batches(seed)), call(learner.draw)
         found += call(learner.state), call(learner.is_training), call(learner.untidy_evaluation)
@@ -134,7 +134,9 @@ def test_attributes_and_clocks_and_passing_errors_survive_the_job(case, spawn, h
     ("name", "words"),
     [
         ("keep_function", "`self.callback`, which cannot be saved"),
+        ("keep_mapping", "`self.log`, which cannot be saved"),
         ("overwrite", "which cannot be undone"),
+        ("merge_quietly", "which cannot be undone"),
         ("break_optimizer", "RuntimeError"),
         ("crash", "SIGSEGV"),
     ],
@@ -152,6 +154,35 @@ def test_a_call_that_ends_the_job_has_no_effect(case, spawn, faults, name, words
     kill_job(case)
     assert call(learner.state)["log"] == [1, 2]
     torch.testing.assert_close(call(learner.weights), plain_weights(1))
+    assert faults.empty()
+
+
+def test_attributes_survive_two_resumes_and_leave_secrets_out(case, spawn):
+    os.environ["TEST_API_KEY"] = "the-first-secret-key"
+    learner = spawn(Learner)
+    call(learner.group, 3)
+    for index in range(7):  # No read may take such a write for its own, and undo it.
+        call(learner.prioritize, 90 + index)
+        assert call(learner.extras, rounds=3)[2] == index + 1
+    learner.stop().get()
+    learner = spawn(Learner)
+    call(learner.group, 3, Sample(torch.ones(1), 0.5))
+    learner.stop().get()
+
+    stored = b"".join(each.read_bytes() for each in case.folder.glob("run/checkpoints/*/*.bin"))
+    assert b"priority" in stored and b"the-first-secret-key" not in stored
+    os.environ["TEST_API_KEY"] = "the-second-secret-key"
+    assert call(spawn(Learner).extras) == ({3: [0.5]}, "defaultdict", 7, "the-second-secret-key")
+
+
+def test_the_replay_after_a_failed_audit_repairs_the_weights(case, spawn, faults):
+    options = ["--inject=miscompute:replica=1,step=3"]
+    sets = ["cluster.audit_cost=0.5", "cluster.min_replicas=3"]
+    learner = spawn(Learner, replicas=3, options=options, sets=sets)
+    for seed in range(8):
+        call(learner.update, batches(seed))
+    assert any(each["cause"] != "clean" for each in events(case.folder / "run", "audit"))
+    torch.testing.assert_close(call(learner.weights), plain_weights(*range(8)))
     assert faults.empty()
 
 

@@ -151,6 +151,13 @@ def test_a_checkpoint_that_the_journal_does_not_reach_fails_the_actor(tmp_path):
     assert all(isinstance(each.exception(0), SupervisionError) for each in answers)
 
 
+def test_a_job_that_signals_keep_ending_is_given_up(tmp_path):
+    world = World(tmp_path)
+    assert all(world.front.on_job_interruption() for _ in range(9))
+    world.read()
+    assert [world.front.on_job_interruption() for _ in range(10)] == [True] * 9 + [False]
+
+
 def test_the_link_serves_only_those_who_know_the_secret():
     served = threading.Semaphore(0)
 

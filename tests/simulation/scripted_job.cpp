@@ -9,6 +9,7 @@
 
 #include "teson/base/check.h"
 #include "teson/base/thread.h"
+#include "teson/job/serves_calls.h"
 #include "teson/quorum/rules.h"
 #include "teson/sim/draw.h"
 
@@ -53,6 +54,7 @@ ScriptedJob::ScriptedJob(CounterRandom& random, job::Config& config, int hosts, 
   const auto parsed = job::parse_config(text, "the simulated script");
   TESON_CHECK(parsed.has_value(), parsed ? "" : parsed.error().message);
   config = *parsed;
+  if (front_) config.script.options.emplace_back(job::serves_calls_option);
 }
 
 void ScriptedJob::draw_flaw(std::uint64_t seed, job::Config& config) {

@@ -177,7 +177,16 @@ class SmallScript final : public train::Script {
   }
 
   std::string ask_front(bool waits) {
-    const bool has_call = group().leads() && host_.front->exchange(state_.call, answer_, waits);
+    if (!group().leads()) return "";
+    const Instant began = now();
+    const bool has_call = host_.front->exchange(state_.call, answer_, waits);
+    if (now() - reported_at_ >= std::chrono::seconds(1)) {
+      reported_at_ = now();
+      rank_.report_service({.replica = rank_.order().replica,
+                            .calls = static_cast<std::int64_t>(state_.call),
+                            .waiting_seconds = to_seconds(now() - began),
+                            .is_idle = waits && !has_call});
+    }
     return has_call ? net::encode(state_.call) : "";
   }
 
@@ -241,6 +250,7 @@ class SmallScript final : public train::Script {
   std::optional<bool> poll_waits_;  ///< set during a poll
   std::optional<SmallFront::Answer> answer_;
   std::uint64_t first_value_ = 0;
+  Instant reported_at_{};
 };
 
 }  // namespace

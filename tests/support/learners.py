@@ -1,5 +1,6 @@
 """Actor classes for the tests of replicated actors, and ways to watch and hurt their jobs."""
 
+import collections
 import contextlib
 import dataclasses
 import hashlib
@@ -51,6 +52,9 @@ class Learner(Actor):
         self.log = []
         self.samples = []
         self.tally = None
+        self.groups = {}
+        self.buffer = [{"priority": 0} for _ in range(100)]
+        self.key = os.environ.get("TEST_API_KEY")
         self.tickets = iter(range(100, 10_000))
         self.microbatches = self.reads = 0
 
@@ -101,6 +105,31 @@ class Learner(Actor):
     def keep_function(self):
         self.log.append("never")
         self.callback = lambda: None
+
+    @endpoint
+    def keep_mapping(self):
+        self.log.append(collections.UserDict(input_ids=[1]))
+
+    @endpoint
+    def group(self, key, sample=None):
+        self.groups.setdefault(key, []).extend([sample] if sample else [])
+        self.lazy = collections.defaultdict(list, {key: [1]})
+
+    @endpoint
+    def prioritize(self, index):
+        self.buffer[index]["priority"] += 1
+
+    @endpoint(read_only=True)
+    def extras(self, rounds=0):
+        for _ in range(rounds):
+            self.job.map(abs, [1, 2])
+        groups = {key: [each.weight for each in held] for key, held in self.groups.items()}
+        priority = sum(each["priority"] for each in self.buffer)
+        return groups, type(getattr(self, "lazy", None)).__name__, priority, self.key
+
+    @endpoint(read_only=True)
+    def merge_quietly(self):
+        self.model[0].weight.data += 1
 
     @endpoint
     def crash(self):

@@ -75,6 +75,7 @@ class Callee:
         self._workers = runner.workers
         self._cleared: list[torch.Tensor] | None = None  # See `_note_cleared_gradients`.
         self._has_warned = False
+        self._first_trusted_call = greeting.first_trusted_call
         with script.loading:
             cls, args, kwargs = message.decode(greeting.constructor)
         call = self._workers.call = Call(_earlier_outcome(greeting.outcome), is_read_only=False)
@@ -101,6 +102,8 @@ class Callee:
         call.outcome.has_raised = error is not None
         if call.outcome.gradients:
             call.outcome.arithmetic = self._workers.arithmetic
+        if earlier and order.key < self._first_trusted_call:
+            earlier.arithmetic = "faulty hardware"  # Its gradients cannot be compared.
         if earlier:
             self._compare(f"call {order.key} ({name})", call.outcome, earlier, error)
         elif error and order.key > 0 and may_be_transient(error) and not call.outcome.failures:
@@ -138,13 +141,16 @@ class Callee:
             with position.in_call(step, self.state.round_counts), self._changes.saving(name):
                 yield
         else:
-            # A read's random numbers depend only on the step and the arguments.
-            ends = order.call[:_SEEDING_BYTES], order.call[-_SEEDING_BYTES:]
-            key = hash_text("".join(each.hex() for each in ends))
-            with position.in_call(key, {}), self._changes.undoing(name):
+            key = self._seed_of_read(order.call)
+            with position.in_call(key, {}), self._changes.undoing(name, name not in BUILT_IN):
                 with randomness.seeded(torch.initial_seed(), step, key):
                     yield
         self._workers.call = None
+
+    def _seed_of_read(self, call: bytes | memoryview) -> int:
+        """Other calls do not change a read's random numbers, but repeating the read draws anew."""
+        ends = hash_text(call[:_SEEDING_BYTES].hex() + call[-_SEEDING_BYTES:].hex())
+        return hash_text(f"{ends} {self.state.count_read(ends, self._workers.step)}")
 
     def _note_cleared_gradients(self) -> None:
         """If the call raises after its step, the next update must not find that step's gradient."""

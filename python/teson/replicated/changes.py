@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import collections
+import dataclasses
 import sys
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 
 from teson.launch import Refusal
 from teson.launch.state.census import Place, Values, assign_all, listed
-from teson.launch.state.holders import MISSING, WHOLE, Array, Cursor, Holder
+from teson.launch.state.holders import MISSING, WHOLE, Appended, Array, Cursor, Holder
 from teson.launch.state.packing import Packer
-from teson.launch.state.values import ValueWriter
+from teson.launch.state.values import ValueWriter, checksums
+from teson.launch.state.variables import is_user_class
 from teson.launch.step.rounds import is_power_of_two
 from teson.launch.step.runner import StepRunner
 from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+from .state import CONTAINERS, SAVED_MAPPINGS, has_custom_mapping
 
 
 class ChangeWatch:
@@ -30,6 +35,7 @@ class ChangeWatch:
         self._census = runner.script.surroundings.census
         self._kept = set(self._registry.objects)
         self._reads = collections.Counter[str]()  # by endpoint
+        self._compared_at: dict[str, int] = {}  # by endpoint: the step of its last read
         self.has_changed = False  # whether the latest journaled call has changed any state
         self._writing_reads: set[str] = set()  # the read-only endpoints that have changed something
 
@@ -63,6 +69,8 @@ class ChangeWatch:
             if differences:
                 changed.add(holder)
             if self._is_own(holder):
+                appended = holder.appended()  # Checking a long list whole would be slow.
+                differences = {WHOLE: appended} if appended else differences
                 lost = (key for key, new in differences.items() if self._is_lost(holder, key, new))
                 suspects.update(dict.fromkeys((holder, key) for key in lost))
 
@@ -80,8 +88,15 @@ class ChangeWatch:
             raise Refusal(
                 f"{endpoint}() has changed {listed(names)}, which cannot be saved. Make such an "
                 "object in the constructor, and give it state_dict() and load_state_dict() if it "
-                "changes. Otherwise hold data: numbers, tensors, containers or dataclasses"
+                "changes. Otherwise hold data: numbers, tensors, built-in containers or dataclasses"
             )
+
+    def _is_new_library_class(self, cls: type) -> bool:
+        """A restarted worker rebuilds a library's objects only if the constructor has used one."""
+        if cls is SimpleNamespace or is_user_class(cls) or dataclasses.is_dataclass(cls):
+            return False
+        holder = self._census.holders.get(id(cls))
+        return not (holder and holder.is_original())
 
     def _is_lost(self, holder: Holder, key: Hashable, value: object) -> bool:
         """Whether a restart would lose this value of an entry."""
@@ -89,23 +104,35 @@ class ChangeWatch:
             return False
         owner = holder.owner()
         if not owner.parent and type(holder) is not Cursor:  # `job.keep` saves only data.
-            return not _is_serializable(value)
+            return not _is_kept_whole(value.tail if type(value) is Appended else value)
         if id(owner.value) in self._registry.parts(only_saved=True):  # It has a `state_dict`.
             return False
         packer = Packer(self._census, sys.maxsize, Holder.is_original)
+        packer.refuse_classes(self._is_new_library_class)
         packer.add((holder, key), value)
-        is_harmless = packer.objects.get((holder, key), True)
-        return not (is_harmless or packer.private)
+        if (holder, key) not in packer.objects or packer.private:
+            return False
+        # A restarted worker makes its own logger or client, but not the data around such an object.
+        return not packer.objects[holder, key] or isinstance(value, (*CONTAINERS, Appended))
 
     @contextmanager
-    def undoing(self, endpoint: str) -> Iterator[None]:
+    def undoing(self, endpoint: str, is_users: bool) -> Iterator[None]:
         """Surrounds a read. Raises Refusal if the read makes a change that cannot be undone."""
         self._reads[endpoint] += 1
         is_thorough = is_power_of_two(self._reads[endpoint]) or endpoint in self._writing_reads
+        # Only checksums show a write through `.data`, as when PEFT merges an adapter.
+        step = self._workers.step
+        compares = is_users and self._compared_at.get(endpoint) != step
+        self._compared_at[endpoint] = step
         if is_thorough:
             self._census.update()
         index = self._registry.index()
-        versions = list(map(_version_of, index.names))
+
+        def marks() -> list[object]:
+            versions = map(_version_of, index.names)
+            return list(zip(versions, checksums(index.names)) if compares else versions)
+
+        before = marks()
         modes = [each.training for each in index.modules]
         trainable = index.trainable()
         gradients = [each.grad for each in trainable]
@@ -114,15 +141,17 @@ class ChangeWatch:
         earlier: Values = {}
 
         def on_change(holder: Holder, differences: dict[Hashable, Any]) -> None:
-            for key in differences if known.get(id(holder.value)) is holder else ():
+            # What only a round's thorough comparison finds may be the write of an earlier call.
+            is_old = not is_thorough and (holder.is_dormant or not holder.has_changed(False))
+            for key in differences if known.get(id(holder.value)) is holder and not is_old else ():
                 earlier.setdefault((holder, key), holder.get(key))
 
         with self._watching(on_change, is_thorough):
             yield
         changed = [
             name
-            for (tensor, name), version in zip(index.names.items(), versions)
-            if _version_of(tensor) != version and tensor not in statistics
+            for (tensor, name), old, new in zip(index.names.items(), before, marks())
+            if old != new and tensor not in statistics
         ]
         changed += self._undo(endpoint, earlier)
         for module, mode in zip(index.modules, modes):
@@ -134,8 +163,8 @@ class ChangeWatch:
         for parameter, gradient in zip(trainable, gradients):
             if parameter.grad is not gradient:
                 parameter.grad = gradient
-        for tensor, before in statistics.items():
-            tensor.detach().copy_(before)
+        for tensor, earlier_statistic in statistics.items():
+            tensor.detach().copy_(earlier_statistic)
         if changed:
             raise Refusal(
                 f"the read-only endpoint {endpoint}() has changed {listed(changed)}, which cannot "
@@ -182,13 +211,16 @@ def _whole_value(holder: Holder, key: Hashable) -> object:
     return list(holder.get(key)) if key == WHOLE and holder.size() else holder.get(key)
 
 
-def _is_serializable(value: object) -> bool:
+def _is_kept_whole(value: object) -> bool:
     try:
         ValueWriter(value, "")
     except Refusal:
         return False
-    return True
+    # A defaultdict is filled in place, if the constructor has made one there.
+    return not has_custom_mapping(value, (*SAVED_MAPPINGS, collections.defaultdict))
 
 
 def _version_of(tensor: torch.Tensor) -> int:
-    return tensor.backing.version if isinstance(tensor, ShardedTensor) else tensor._version
+    if isinstance(tensor, ShardedTensor):
+        return tensor.backing.version
+    return 0 if tensor.is_inference() else tensor._version

@@ -18,7 +18,7 @@ from .journal import DamagedJournal, Journal
 from .link import Greeting, Link, Listener, Request
 from .placement import Plan, place
 from .pruning import Pruner
-from .sequencer import Sequencer
+from .sequencer import INTERRUPTIONS_MAX, Sequencer
 from .settings import Settings
 from .training_job import TrainingJob
 from .weights.protocol import ENDPOINT
@@ -107,12 +107,12 @@ class _Server:
 
     def _serve(self, link: Link) -> None:
         try:
-            outcome = self.sequencer.outcome_of_constructor()
+            history = self.sequencer.history()
         except DamagedJournal as error:
             self.sequencer.fail(str(error))
             return
         environment = startup.environment(self._in_container)
-        greeting = Greeting(environment, script.program, self._constructor, outcome)
+        greeting = Greeting(environment, script.program, self._constructor, *history)
         link.send_bytes(pickle.dumps(greeting))
         while True:
             request = Request(*codec.decode(memoryview(link.recv_bytes())))
@@ -120,12 +120,11 @@ class _Server:
 
     def _on_end_of_job(self, error: str | None) -> bool:
         """Returns whether the job is to start again."""
-        if error is None:
-            self.sequencer.on_job_interruption()
-        elif not self.sequencer.on_job_failure(error):
-            self.sequencer.fail(error)
-            return False
-        return True
+        sequencer = self.sequencer
+        if sequencer.on_job_failure(error) if error else sequencer.on_job_interruption():
+            return True
+        sequencer.fail(error or f"signals have ended its job {INTERRUPTIONS_MAX} times in a row")
+        return False
 
     def close(self, has_failed: bool) -> None:
         """Lets the workers finish the accepted calls and save, unless the program is ending."""

@@ -272,6 +272,15 @@ class Journal:
                 return payload
         return None
 
+    def first_trusted_call(self) -> int:
+        """Returns the first call after the job's last rollback for faulty hardware, or else 0."""
+        path = self.folder / "rolled_back"  # The job's controller empties this file.
+        if not path.exists():
+            return 0
+        if not path.read_bytes().isdigit():
+            path.write_text(str(self.end))
+        return int(path.read_bytes())
+
     def prune(self, covered: int, size: int) -> None:
         """Removes calls before `covered`, oldest first, while the journal is larger than `size`."""
         while len(self._segments) > 1 and self._segments[1].first <= covered and self.size > size:

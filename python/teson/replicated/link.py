@@ -36,6 +36,7 @@ class Greeting(NamedTuple):
     program: Program
     constructor: bytes  # the class and its arguments, as an actor's message
     outcome: bytes  # of the constructor, if it has run before
+    first_trusted_call: int  # Faulty hardware may have computed the gradients of earlier calls.
 
 
 class Request(NamedTuple):

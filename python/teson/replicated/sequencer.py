@@ -14,6 +14,7 @@ from .journal import DamagedJournal, Journal, Kind
 from .link import NO_CALL, WAIT_SECONDS, Order, Request
 from .pruning import Pruner
 
+INTERRUPTIONS_MAX = 10
 _VOID = b""  # the outcome of a call that the workers skip
 _UNKNOWN = codec.encode(None)  # the outcome of a call that is only known to have run
 
@@ -46,6 +47,7 @@ class Sequencer:
         self._seen_end = journal.end  # No worker can have run a call from this number on.
         self._running: int | None = None  # the key of the call that the workers have got
         self._has_answered = False  # whether the running job has answered a waiting caller
+        self._interruptions = 0  # of jobs in a row that have answered no caller
         self._fatal: dict[int, str] = {}  # by key: why the job has failed within that call
         self._failure: str | None = None
 
@@ -78,9 +80,10 @@ class Sequencer:
             else:
                 self._pending[number] = _Pending(answer, call if number == self._needed else b"")
 
-    def outcome_of_constructor(self) -> bytes:
+    def history(self) -> tuple[bytes, int]:
+        """Returns the last two fields of a Greeting."""
         with self._changed:
-            return self._journal.read(Kind.OUTCOME, 0) or b""
+            return self._journal.read(Kind.OUTCOME, 0) or b"", self._journal.first_trusted_call()
 
     def exchange(self, request: Request, answer: bytes) -> Order:
         """Takes the leader's answer to the last call, and waits a while for the next call."""
@@ -183,10 +186,13 @@ class Sequencer:
                 self._fatal[key] = reason
             return True
 
-    def on_job_interruption(self) -> None:
-        """The job has been stopped or killed, which is no fault of the running call."""
+    def on_job_interruption(self) -> bool:
+        """A signal has ended the job, which is no fault of a call. Returns whether to try again."""
         with self._changed:
             self._running = None
+            has_answered, self._has_answered = self._has_answered, False
+            self._interruptions = 1 if has_answered else self._interruptions + 1
+            return self._interruptions < INTERRUPTIONS_MAX
 
     def wait_until_idle(self) -> None:
         """Waits until all calls have been answered, or the actor has failed."""

@@ -110,6 +110,7 @@ class CallLoop:
 
     def _run_until_step(self) -> None:
         steps = self._committed_steps
+        order = Order(NO_CALL)
         while self._committed_steps == steps:
             order, needs_step = self._poll(takes_call=True)
             if order.key != NO_CALL:
@@ -118,7 +119,7 @@ class CallLoop:
                 self._claims = {"whether the endpoint has raised an exception": has_raised}
             if needs_step and self._committed_steps == steps:
                 self._round(RoundKind.empty_step, lambda _: b"")
-        if self._answer:  # The caller need not wait for a checkpoint or a replacement.
+        if order.key != NO_CALL:  # The caller need not wait for a checkpoint or a replacement.
             self._poll(takes_call=False)
 
     def _poll(self, takes_call: bool) -> tuple[Order, bool]:

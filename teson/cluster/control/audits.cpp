@@ -13,6 +13,7 @@
 #include "teson/cluster/control/first_start.h"
 #include "teson/cluster/resume.h"
 #include "teson/job/records.h"
+#include "teson/job/serves_calls.h"
 
 namespace teson::cluster {
 namespace {
@@ -248,7 +249,9 @@ void Audits::warn_of_unaudited_end() {
   const job::ClusterSection& cluster = run_.config.cluster;
   if (!audited_step_ && cluster.replicas > 1 && cluster.audit_cost > 0 && cluster.fault_tolerance)
     audited_step_ = saved_before_;
-  if (end.kind == job::EndKind::failed || end.step <= audited_step_.value_or(end.step)) return;
+  const bool serves_calls = job::serves_calls(run_.config);
+  const std::int64_t last = serves_calls ? trained_step_ : end.step;
+  if (end.kind == job::EndKind::failed || last <= audited_step_.value_or(last)) return;
   std::string need = fmt::format(
       "two replicas that train at the same time{}. Set cluster.min_replicas = 2 to wait for both",
       run_.hosts.count > 1 ? " on different hosts" : "");
@@ -258,8 +261,9 @@ void Audits::warn_of_unaudited_end() {
         "a last step that is known in advance. Give each job.steps() an iterable that has a "
         "length, and do not leave it early";
   }
-  run_.journal.warning("steps {} to {} were not audited, which takes {}", *audited_step_ + 1,
-                       end.step, need);
+  if (serves_calls) need = "a later step on two replicas, and the actor has stopped before one";
+  run_.journal.warning("steps {} to {} were not audited, which takes {}", *audited_step_ + 1, last,
+                       need);
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {
@@ -279,6 +283,9 @@ Result<void> Audits::finish_rollback() {
   // The witness of a clean checkpoint records the step after it, which may be corrupt.
   std::error_code code;
   std::filesystem::remove_all(run_.paths.witnesses(), code);
+  // So may the gradients in a replicated actor's journal be.
+  if (const auto journal = run_.paths.dir / "journal"; std::filesystem::exists(journal, code))
+    TESON_TRY_VOID(write_file_atomic(journal / "rolled_back", ""));
   run_.workers.set_right();
   saved_before_ = std::min(saved_before_, newest_checkpoint_step(run_.config));
   clean_step_.reset();

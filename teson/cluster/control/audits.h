@@ -25,6 +25,8 @@ class Audits {
   void on_states_differ(const job::StateReport& report);
   /// The present history goes on from the checkpoint of this step.
   void on_resumed(std::int64_t step) { resumed_step_ = step; }
+  /// The workers have committed a step that has a gradient.
+  void on_trained(std::int64_t step) { trained_step_ = step; }
   /// The workers have committed the last step. Returns whether the run may complete; while a tie
   /// is open it rolls unaudited steps back instead, if two replicas can repeat them.
   bool accept_completion(std::int64_t step);
@@ -73,6 +75,7 @@ class Audits {
   Stops& stops_;
   std::int64_t saved_before_;
   std::int64_t resumed_step_ = 0;
+  std::int64_t trained_step_ = 0;
   std::uint64_t incarnation_given_up_ = 0;    ///< the last history whose state was damaged
   std::optional<std::int64_t> clean_step_;    ///< to go back to, once all workers are dead
   std::optional<std::int64_t> audited_step_;  ///< of the last clean audit of this session

@@ -457,6 +457,7 @@ void Controller::on_committed(const job::StepReport& report) {
   run_.step = std::max(run_.step, step.step);
   run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
+  if (!step.is_empty) parts_.audits.on_trained(step.step);
   if (!run_.is_folder_stalled) workers_.keep_standbys(report.replica);
   parts_.stops.budget().committed(step.step, step.seconds, report.committed);
   // A worker of `teson launch` would wait within its step, to write the checkpoint's witness.

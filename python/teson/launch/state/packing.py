@@ -101,6 +101,11 @@ class Packer:
         # These scopes (Holder.scope) hold a credential, and perhaps the credential's expiry time.
         self.private: set[Holder | None] = set()
 
+    def refuse_classes(self, is_unknown: Callable[[type], bool]) -> None:
+        """Takes the instances of further classes for objects, since the receiver lacks them."""
+        is_record = self._is_record
+        self._is_record = functools.cache(lambda cls: is_record(cls) and not is_unknown(cls))
+
     def add(self, place: Place, value: Any) -> None:
         bytes_left = self._bytes_left
         try:

@@ -45,7 +45,9 @@ def run_and_check(case, replicas, deaths, inject=()):
     command = [SCRIPT, LAST_STEP, *deaths]
     sets = [f"cluster.min_replicas={replicas}"]
     run = launch(case, "run", command, replicas=replicas, sets=sets, inject=inject)
-    assert len(run.summary()["failures"]) == len(deaths) + len(inject), run.text()
+    # A replacement that is still catching up starts again when the leader dies.
+    failures = [each for each in run.summary()["failures"] if "is lost" not in each["cause"]]
+    assert len(failures) == len(deaths) + len(inject), run.text()
     assert "may be damaged" not in run.text(), run.text()
     leaders = pairs_in(case.folder / "leaders")
     for kind, steps in STEPS.items():

@@ -45,6 +45,13 @@ def journal_of(loader: DataLoader[object]) -> LoaderJournal | None:
     return journal if journal and journal.loader() is loader else None
 
 
+def parts_of(loader: DataLoader[object]) -> NamedObjects:
+    """Returns the objects in which a loader has state."""
+    names = "dataset", "collate_fn", "generator", "sampler", "batch_sampler"
+    parts = {name: getattr(loader, name) for name in names}
+    return {name: getattr(part, "_teson_part", part) for name, part in parts.items()}
+
+
 def _without_collator(tape: StateDict) -> StateDict:
     """Leaves the collator's settings out of the saved tape of a Trainer's loader.
 
@@ -62,6 +69,14 @@ class _PassRecord(NamedTuple):
 
     tape: Tape
     notes: StateDict
+
+
+class HeadStart(NamedTuple):
+    """A pass that another iterator has read in part (see seeking.py)."""
+
+    first: int  # the number of the first of the `batches`
+    batches: Callable[[Pipeline], Iterator[object]]
+    dataset: object  # That iterator's data set may be a copy of the loader's.
 
 
 class LoaderPass(TapedIterator):
@@ -84,9 +99,16 @@ class LoaderPass(TapedIterator):
 
         # The notes go into checkpoints, so their keys are a stored format.
         self.notes = saved or {"pipeline": journal.pipeline.state(with_orders=True), "cursor": None}
-        self.source = self.tape.call(journal.starter.start)
-        self.notes = self.notes | {"workers": journal.starter.worker_states}
+        head_start = journal.head_start
+        journal.head_start = None
         self._stateful = journal.starter.stateful_source()
+        if head_start:
+            self.source = self.tape.call(lambda: head_start.batches(journal.pipeline))
+            self.tape.calls += head_start.first
+            self._stateful = None if self._stateful is None else head_start.dataset
+        else:
+            self.source = self.tape.call(journal.starter.start)
+        self.notes = self.notes | {"workers": journal.starter.worker_states}
 
     def __len__(self) -> int:
         return len(self.loader)
@@ -185,6 +207,7 @@ class LoaderJournal:
         self.loader: Callable[[], Any] = weakref.ref(loader)
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
+        self.head_start: HeadStart | None = None  # for the next pass
         self._count = 0
         # A pass is open for as long as the script holds its iterator.
         self._passes = weakref.WeakValueDictionary[int, LoaderPass]()
@@ -203,10 +226,14 @@ class LoaderJournal:
         return self._count
 
     def parts(self) -> NamedObjects:
-        """Returns the objects in which the loader has state."""
-        names = "dataset", "collate_fn", "generator", "sampler", "batch_sampler"
-        parts = {name: getattr(self.loader(), name) for name in names}
-        return {name: getattr(part, "_teson_part", part) for name, part in parts.items()}
+        return parts_of(self.loader())
+
+    def latest_cursor(self) -> tuple[int, int, StateDict] | None:
+        """Returns the number and digest of the last batch that was read, and its cursor."""
+        if not (self._latest and self._latest.notes["cursor"]):
+            return None
+        cursor, found = self._latest.notes["cursor"]
+        return self._latest.tape.calls - 2, found, cursor  # The first call was `iter`.
 
     def search(self) -> None:
         """Finds the state in the loader's parts, which the script may have replaced."""

@@ -11,6 +11,7 @@ import torch
 
 from teson.launch import current
 from teson.launch.data.pipeline import Pipeline, are_equal
+from teson.launch.data.seeking import Seed
 from teson.launch.runtime import randomness
 from teson.launch.state.values import hash_text, is_ordinary, leaves_of
 from teson.launch.step.rounds import Version
@@ -116,10 +117,13 @@ class RereadLoader(_Wrapper):
         super().__init__(loader)
         self._epoch = epoch
         self.skipped = 0
+        # A stream's loader has StreamSeeker.begin_pass here, and so rereads only a few batches.
+        self.seek: Callable[[Any, Seed, int], int] = lambda *_: 0
 
     def __iter__(self) -> Iterator[Any]:
+        first = self.seek(self._wrapped, (torch.initial_seed(), self._epoch), self.skipped)
         batches = iter(self._wrapped)
-        for index in count():
+        for index in count(first):
             key = torch.initial_seed(), self._epoch, index
             with nullcontext() if self._epoch is None else randomness.seeded(*key):
                 batch = next(batches, self)

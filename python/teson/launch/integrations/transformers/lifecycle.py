@@ -83,6 +83,7 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
                 settings.current[f"the Trainer's {name}"] = str(value)
 
         run.keep_modules()
+        run.scout_ahead()
         runner.script.join()
         follow_output_dir(self.args, runner.broadcast(os.fspath(self.args.output_dir)))
         settle_batch(self)

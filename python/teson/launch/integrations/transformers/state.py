@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, MutableMapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +17,7 @@ from teson.launch import NamedObjects, StateDict, current
 from teson.launch.compat import FREE_SETTINGS
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.streams import StreamPass
+from teson.launch.data.seeking import StreamSeeker
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
@@ -66,6 +68,7 @@ class TrainerRun(UncomparedState):
         self.epoch_random: randomness.State = ()
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
         self._dataset: SeededDataset | None = None
+        self._seeker = StreamSeeker()
         self._steps_in_epoch = 0
         self._epoch_settled_at = 0  # the census's time once it has seen the epoch's first changes
         self.lookahead: Lookahead | None = None
@@ -132,6 +135,17 @@ class TrainerRun(UncomparedState):
         if (scaler := trainer.accelerator.scaler) is not None:
             self._keep(scaler=scaler)
 
+    def scout_ahead(self) -> None:
+        """Lets a replacement find its place in a stream, before the other workers can wait."""
+        runner = current.runner()
+
+        def make_loader() -> Any:
+            with runner.locally("scout"):
+                return self._trainer.get_train_dataloader()
+
+        if not runner.script.has_joined:
+            self._seeker.scout_ahead(runner.script.position.place(), make_loader)
+
     def begin(self) -> None:
         """Opens the loop over a training's steps, and looks up the state to resume from."""
         runner = current.runner()
@@ -152,6 +166,8 @@ class TrainerRun(UncomparedState):
         sources = surroundings.sources
         loader = seed_batches(loader, epoch, self.place, is_joining=bool(self.saved))
         self._dataset = seeded_dataset(loader)
+        if isinstance(loader, RereadLoader):
+            loader.seek = partial(self._seeker.begin_pass, self.saved and self.saved.get("mark"))
         if self.saved:
             is_reread = self.saved.get("data_has_state")
             if self._dataset is not None:  # A callback may have changed the data set's samples.
@@ -193,6 +209,9 @@ class TrainerRun(UncomparedState):
         if saved and isinstance(first, MutableMapping) and digest(first) != digest(saved):
             first.clear()
             first.update(saved)
+        self._seeker.begin_step(self.batches, first)
+        if (workers := current.runner().workers).leads and workers.replicas > 1:
+            self._seeker.publish(self.place, self.epoch)
         script.read_ahead = first if isinstance(first, MutableMapping) else None
         next(self.steps)
         script.read_ahead = None
@@ -261,6 +280,7 @@ class TrainerRun(UncomparedState):
             "output_dir": str(self._trainer.args.output_dir),
             "epoch": self.epoch,
             "batches": self.batches,
+            "mark": self._seeker.mark and tuple(self._seeker.mark),
             "epoch_random": self.epoch_random,
             "sources": self._epoch_sources,
             "data_has_state": self._has_stateful_data(),

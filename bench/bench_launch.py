@@ -3,7 +3,8 @@
 
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
 root), with the sides taking turns. The parts named fsdp shard their model, and `rejoin` measures
-the steps while a replacement catches up.
+the steps while a replacement catches up. The part `many` measures how one worker's cost grows with
+the number of its peers, which are simulated.
 The part `torchrun` measures `teson torchrun` instead of `teson launch`, and `hooks` its CPU time.
 """
 
@@ -12,6 +13,7 @@ The part `torchrun` measures `teson torchrun` instead of `teson launch`, and `ho
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import pathlib
@@ -36,6 +38,8 @@ PEER, SIMPLE_FSDP, OWN_TORCHRUN = "torchrun", "simple_fsdp", "teson torchrun"
 WARM_STEPS = 2
 REJOIN_STEPS = 20
 SLEEP_SECONDS = 0.3
+MANY_WORKERS = (8, 64, 512)
+MANY_STEPS = 50
 MAKE_BASE_MODEL = """
 import sys, transformers
 names = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads"
@@ -213,6 +217,20 @@ class Bench:
         rejoin = [line["seconds"] for line in lines[len(alone) : back + 1]]
         return float(max(rejoin) / statistics.median(alone))
 
+    def among(self, workers: int, kind: str) -> dict[str, float]:
+        """Returns one real worker's figures, each the median of the rounds."""
+        command = [HERE / "peers/pytorch/many_workers.py", kind, MANY_STEPS]
+        sets = ["checkpoint.interval=off", "cluster.audit_cost=0"]
+        found = []
+        for _ in range(min(self.asked.rounds, 3)):
+            self._turns += 1
+            name = f"run-{self._turns}"
+            run = start(self.case, name, command, sets=sets, options=[f"--lanes={workers}"])
+            if run.wait(3600).status != 0:
+                sys.exit(run.text())
+            found.append(json.loads(run.text().partition("FIGURES ")[2].splitlines()[0]))
+        return {key: statistics.median(each[key] for each in found) for key in found[0]}
+
     def step_cpu_seconds(self) -> dict[str, list[dict[str, float]]]:
         """A step's sleep, plus each rank's share of the CPU time of all the job's processes."""
         ours = [TESON, "torchrun", "--start-anew", f"--run-dir={self.case.folder}/hooks"]
@@ -244,6 +262,12 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
             yield figure(name, unit, found, name, PEER, "torchrun")
     if "hooks" in parts:
         yield figure("step_cpu_s", "s", bench.step_cpu_seconds(), "seconds", PEER, "torchrun")
+    for kind, workers in itertools.product(
+        ("trainer", "sft"), MANY_WORKERS if "many" in parts else ()
+    ):
+        for name, value in bench.among(workers, kind).items():
+            unit = name.rpartition("_")[2]
+            yield {"name": f"launch.many.{kind}.{workers}.{name}", "value": value, "unit": unit}
     for name in filter(JOBS.get, parts):
         yield from bench.compare(name, JOBS[name])
     if not {"1gbit", "fsdp_1gbit", "rejoin"} & set(parts):
@@ -262,7 +286,7 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "torchrun", "hooks", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
+    parts = ["loopback", "torchrun", "hooks", "many", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)

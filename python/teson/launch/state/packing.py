@@ -228,6 +228,10 @@ class Unpacker:
         self._is_record = functools.cache(functools.partial(_is_record, census))
         self._made: dict[int, object] = {}
 
+    def begin(self) -> None:
+        """Goes on to the values of another Packer, whose alias numbers mean other objects."""
+        self._made = {}
+
     def entry(self, holder: Holder, packed: Packed) -> Any:
         """Returns the value that a Packer has packed for this holder.
 

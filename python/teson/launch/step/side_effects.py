@@ -20,6 +20,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Hashable, Iterator
 from typing import Any, Callable
 
@@ -340,26 +341,25 @@ class SideEffects:
         """Reads the items' changes into `_by_item`, and returns the names of dropped variables."""
         cumulative = [n for n, each in enumerate(reports) if each.get("is_cumulative")]
         dropped = []
+        unpacker = Unpacker(self.census)
+        find = functools.cache(self._find)  # Hundreds of items change the same few variables.
         for number in range(max(cumulative, default=0), self.count):
-            unpacker = Unpacker(self.census)
+            unpacker.begin()
             for path, key, packed, start in reports[number].get("effects", ()):
                 try:
-                    holder = self.census.find(path)
-                    old = holder.get(key)
-                    # The entries of a growing or long table share their rules.
-                    is_added = old is MISSING and type(key) is not str
-                    is_one_of_many = is_added or holder.size() > LONG
-                    self._labels[holder, key] = *path, None if is_one_of_many else key
+                    holder, old, summed = find(path, key)
                     if packed == _TOO_LARGE:
                         dropped.append(holder.name(key))
                         self._dropped.append((holder, key))
-                    else:
-                        new = unpacker.change(holder, packed)
-                        if self.findings.rules.get(self._labels[holder, key]) == ["sum"]:
-                            # Add only the increment, since the main process may reset its sum.
-                            with contextlib.suppress(TypeError):
-                                new = new + (_scalar(old) - start)
-                        self._by_item.setdefault((holder, key), [old] * self.count)[number] = new
+                        continue
+                    new = unpacker.change(holder, packed)
+                    if summed is not None and start is not None:
+                        # Add only the increment, since the main process may reset its sum.
+                        with contextlib.suppress(TypeError):
+                            new = new + (summed - start)
+                    if (holder, key) not in self._by_item:
+                        self._by_item[holder, key] = [old] * self.count
+                    self._by_item[holder, key][number] = new
                 except KeyError:
                     dropped.append(".".join(map(str, (*path, key))))
         # The rules learnt for an object that the items replace must not apply to its successor.
@@ -371,6 +371,16 @@ class SideEffects:
             if _is_of_module(place) and place[0].owner() in incomplete:
                 del self._by_item[place]
         return dropped
+
+    def _find(self, path: Path, key: Hashable) -> tuple[Holder, Any, Any]:
+        """Labels a changed variable. Returns its holder, its value, and that as a known sum."""
+        holder = self.census.find(path)
+        old = holder.get(key)
+        # The entries of a growing or long table share their rules.
+        is_added = old is MISSING and type(key) is not str
+        is_one_of_many = is_added or holder.size() > LONG
+        label = self._labels[holder, key] = *path, None if is_one_of_many else key
+        return holder, old, _scalar(old) if self.findings.rules.get(label) == ["sum"] else None
 
     def _goes_with_dropped(self, place: Place) -> bool:
         """Whether a change may describe one that was dropped, as a length describes its table."""

@@ -23,7 +23,7 @@ class Peaks(hf.TrainerCallback):
         print("PEAK", state.global_step, *(round(each / 1e9, 2) for each in peaks))
         counts = stand_ins.counts()
         seconds, self.began = time.process_time() - self.began, time.process_time()
-        print(f"COUNTS launches={counts[0]} syncs={counts[1]} host_s={seconds:.2f}", end=" ")
+        print(f"COUNTS launches={counts[0]} syncs={counts[1]} host_s={seconds:.3f}", end=" ")
         print(*(f"{name}={count}" for name, count in stand_ins.tally.items()))
         stand_ins.tally.clear()
         counts[:] = [0] * len(counts)

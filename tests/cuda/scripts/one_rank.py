@@ -60,6 +60,12 @@ def as_teson():
     class Workers(rounds.Workers):
         may_restart = True
 
+        def load(self, round_):
+            self.sharding.barrier()
+            values = [round_.compute(rounds.Item(0))] * len(round_.items)
+            self.sharding.barrier()
+            return values
+
         def run(self, round_):
             self.sharding.barrier()
             round_.item_digests()

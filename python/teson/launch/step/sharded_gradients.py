@@ -185,13 +185,16 @@ class ShardedGradients(FlatGradients):
             transfers.afterwards.append(partial(self._finish, index))
         # Workers on the same path make the same offer.
         for offer, run in itertools.groupby(range(len(offers)), offers.__getitem__):
-            ranks = list(run)
+            ranks = list(run) if offer else []
+            by_flag = [dict.fromkeys(ranks, is_remote) for is_remote in (False, True)]
             for index, is_remote in offer:
-                self._holders.setdefault(index, {}).update(dict.fromkeys(ranks, is_remote))
+                self._holders.setdefault(index, {}).update(by_flag[is_remote])
         busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
         room = self._window  # What is left at the end goes by windows too, since it takes buffers.
         for index in list(self._holders) if busy else sorted(self._left):
-            if busy <= self._holders.get(index, {}).keys() and (busy or room > 0):
+            holders = self._holders.get(index, {})
+            is_offered = len(holders) == len(are_done) or busy <= holders.keys()
+            if is_offered and (busy or room > 0):
                 room -= self._parameters[index].numel() * (index in self._holders)
                 self._left.remove(index)
                 is_experts = self._parameters[index] in self._experts

@@ -10,6 +10,7 @@ gradients of the parameter's uses are added in the same order.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Callable
@@ -27,12 +28,13 @@ from .prefetch import WeightPrefetcher
 from .saved_hooks import active_hooks
 from .schedule import StorageRef
 from .sharded_compile import memory_of, never_compile, unchanged
-from .sharded_tensor import ShardedTensor
+from .sharded_tensor import ShardedTensor, geometry_of
 
 # A region under activation checkpointing keeps its gathered weights from the recomputation until
 # its backward pass. This limit is in prefetch windows.
 _REGION_WINDOWS_MAX = 4
 _SCALE_ELEMENTS_MAX = 1 << 16  # Autograd may keep a gathered vector of this size.
+_GEOMETRIES_MAX = 1024
 _FORWARD = "torch.nn:Linear.forward"
 _running: _Pass | None = None
 
@@ -94,17 +96,31 @@ def _part_for(weight: ShardedTensor) -> StorageRef | None:
     if type(weight) is not ShardedTensor or not weight.is_stored_parameter:
         return None
     storage = weight.backing
-    device = storage.device.type
-    source = weight.dtype
+    device = _type_of(storage.device)
+    geometry = geometry_of(weight)  # A tensor subclass's own properties are slow.
+    source = geometry.dtype
     target = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else source
     if target == source:
         return StorageRef(storage.number)
     # If autocast has cached a cast, the cast's uses add their gradients in the narrow dtype.
-    is_cached = weight.requires_grad and torch.is_autocast_cache_enabled()
-    is_whole = weight.nbytes == storage.size and weight.is_contiguous()
-    if source == torch.float32 and is_whole and not is_cached:
+    is_cached = torch.is_autocast_cache_enabled() and weight.requires_grad
+    if source == torch.float32 and _is_whole(geometry, storage.size) and not is_cached:
         return StorageRef(storage.number, (source, target))
     return None
+
+
+@functools.cache
+def _type_of(device: torch.device) -> str:
+    return device.type
+
+
+@functools.lru_cache(_GEOMETRIES_MAX)
+def _is_whole(geometry: Geometry, size: int) -> bool:
+    """Whether a tensor is contiguous, and covers all `size` bytes of its storage."""
+    like = torch.empty_strided(
+        geometry.shape, geometry.strides, dtype=geometry.dtype, device="meta"
+    )
+    return like.nbytes == size and like.is_contiguous()
 
 
 class _Attach(torch.autograd.Function):
@@ -137,7 +153,7 @@ class _Pass:
         hooks = active_hooks()
         if part is None or (hooks and not self._add_to_region(hooks[1], weight)):
             return functional.linear(input, weight, bias)
-        if bias_part := _part_for(bias):
+        if bias is not None and (bias_part := _part_for(bias)):
             bias = self.gather(bias, bias_part)
         values = self.gather(weight, part)
         if hooks or self._prefetcher.is_retained(part):

@@ -2,15 +2,16 @@
 
     teson launch --replicas 1 --lanes WORKERS many_workers.py trainer|sft STEPS
 
-The worker takes itself for one of WORKERS replicas, and computes the first item of each round. Its
-native step loop also asks it for the other items, and gets a copy of the first item's result. It
-prints its mean CPU seconds for a step, and its peak memory.
+The worker takes itself for one of WORKERS replicas, and computes one item of each round. Its
+native step loop also asks it for the other items, and gets copies of that item's result. It prints
+its mean CPU seconds for a step, and its peak memory.
 """
 
 # mypy: allow-untyped-calls
 from __future__ import annotations
 
 import ctypes
+import gc
 import json
 import resource
 import sys
@@ -49,7 +50,10 @@ class AmongSimulatedPeers(Quorum):
         def compute(pointer: Any) -> None:
             item = pointer.contents
             if item.index == 0:
-                callback(pointer)
+                # The first item's result would stand for the side effects of all earlier ones.
+                own = type(item).from_buffer_copy(item)
+                own.index = min(1, len(self._round.items) - 1)
+                callback(ctypes.pointer(own))
                 return
             if item.gradient:
                 ctypes.memset(item.gradient, 0, torch.float32.itemsize * self._round.elements)
@@ -81,6 +85,8 @@ def make_trainer() -> Any:
 
 def note_step(*_: object) -> None:
     workers: Any = current.runner().workers
+    if workers.step == WARM_STEPS:
+        gc.collect()  # The imports have made one full collection due, whatever the workers.
     workers.step_ends.append(time.process_time())
 
 

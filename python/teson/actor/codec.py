@@ -203,6 +203,10 @@ class NotAlike(Exception):
     """Messages differ in more than their numbers."""
 
 
+class _Same(list[Any]):
+    """The values of a field that is immutable, and equal in all messages."""
+
+
 class Columns:
     """Decodes many messages of one length that differ only in their numbers, field by field.
 
@@ -226,15 +230,19 @@ class Columns:
         tag, word = _unpack(self._first, start)
         at = start + _HEAD_BYTES
         if tag in (b"i", b"f"):
-            return self._take_numbers(start + len(tag), "q" if tag == b"i" else "d"), at
+            numbers = self._take_numbers(start + len(tag), "q" if tag == b"i" else "d")
+            is_same = tag == b"i" and numbers.count(word) == self._count
+            return _Same(numbers) if is_same else numbers, at
         if tag not in _COLLECTION_OF and tag != b"d":
             value, at = _read(self._first, start)
-            return self._build(value) if tag == b"x" else [value] * self._count, at
+            return self._build(value) if tag == b"x" else _Same([value] * self._count), at
 
         columns = []
         for _ in range(2 * word if tag == b"d" else word):
             column, at = self._read(at)
             columns.append(column)
+        if tag == b"t" and all(type(each) is _Same for each in columns):
+            return _Same([tuple(each[0] for each in columns)] * self._count), at
         if not columns:
             empty = _COLLECTION_OF.get(tag, dict)
             return [empty() for _ in range(self._count)], at

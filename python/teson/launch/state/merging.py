@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any, Callable
 
 import numpy
@@ -63,7 +64,7 @@ RULES: dict[str, Callable[[Any, Any, Any], Any]] = {
 }
 
 
-def predictions(rules: Iterable[str], old: Any, by_item: list[Any]) -> dict[str, Any]:
+def predictions(rules: Sequence[str], old: Any, by_item: list[Any]) -> dict[str, Any]:
     """Returns the merged value under each of the `rules` that can handle these types.
 
     `by_item` has the value that each item has left, which is `old` itself if the item changed
@@ -82,13 +83,15 @@ def predictions(rules: Iterable[str], old: Any, by_item: list[Any]) -> dict[str,
     return found
 
 
-def _list_predictions(rules: Iterable[str], old: list[Any], by_item: list[Any]) -> dict[str, Any]:
+def _list_predictions(rules: Sequence[str], old: list[Any], by_item: list[Any]) -> dict[str, Any]:
     """If all items have only appended, the rules see only the tails, and the list is not copied."""
     if not all(each is old or type(each) is Appended for each in by_item):
         return predictions(rules, old, [in_full(old, each) for each in by_item])
     empty: list[Any] = []
     tails = [empty if each is old else each.tail for each in by_item]
-    return {name: Appended(tail) for name, tail in predictions(rules, empty, tails).items()}
+    found = predictions([name for name in rules if name != "sum"], empty, tails)
+    found["sum"] = list(itertools.chain.from_iterable(tails))  # `_add` would take quadratic time.
+    return {name: Appended(found[name]) for name in rules if name in found}
 
 
 def in_full(old: Any, value: Any) -> Any:

@@ -14,6 +14,7 @@ from typing import Any, Callable
 
 import torch
 
+from teson.actor.arrays import MEMORY
 from teson.common.devices import has_nondeterministic_attention, open_device, tensor_at
 from teson.launch import Refusal
 from teson.launch.runtime import native, notes, settings
@@ -334,7 +335,7 @@ class Quorum(Workers):
         size = ctypes.c_size_t()
         for index in range(len(self._round.items) + (self._round.kind == RoundKind.poll)):
             address = self._library.teson_script_value(index, size)
-            values.append((ctypes.c_char * size.value).from_address(address).raw)
+            values.append(MEMORY[address : address + size.value].tobytes())
         return values
 
     def _native_callback(self, name: str) -> Callable[..., None]:

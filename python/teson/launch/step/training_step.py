@@ -15,6 +15,7 @@ from typing import Any, Callable
 
 import torch
 
+from teson.common.imports import collect_garbage_rarely
 from teson.launch import Refusal
 from teson.launch.data import accelerators
 from teson.launch.data.dealing.batches import tokens_in
@@ -84,6 +85,7 @@ class TrainingStep:
         self._changes: list[Changes] = []
         self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
         self._take_later: Callable[[torch.Tensor], None] | None = None
+        self._collect_as_usual: Callable[[], None] = lambda: None
         gpu_memory.give_back()
         workers.plan_memory(self._index.names, len(items), self.gradients.elements)
 
@@ -175,9 +177,13 @@ class TrainingStep:
 
     def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
         """Takes the summed gradient and the results of all items, wherever they were computed."""
+        # The results are many objects, which `finish` frees. Collections in between would take
+        # them for long-lived, and so cause a full collection every few steps.
+        self._collect_as_usual = collect_garbage_rarely()
         decoded = all_from_bytes(results, self._workers.device)
         self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
         if any("failure" in each for each in self._changes):  # `finish` raises that exception.
+            self._collect_as_usual()
             return StepMetrics(loss=math.nan, learning_rate=math.nan, is_empty=True)
         self._total = total
         # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
@@ -222,6 +228,8 @@ class TrainingStep:
             findings.of_step(self._workers.step, self._index.trainable())
         # The biases change only now, since an audit repeats items after the sum.
         self._experts.balance()
+        self._changes = []
+        self._collect_as_usual()
         # A fast-forwarding worker gets only the results, and no call of `take_gradient`.
         return self._values or [each[0] for each in all_from_bytes(results, self._workers.device)]
 

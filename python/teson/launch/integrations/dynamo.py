@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import math
 import re
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -54,14 +55,19 @@ def adapt(is_sharded: bool) -> None:
 
     path = "torch._dynamo.output_graph:OutputGraph.remove_tensorify_specialized_graphargs"
     DYNAMO.wrap(path)(_specialize_floats)
-    # Tracing makes millions of objects, and full collections would take a tenth of its time.
-    restorers = []
-    torch._dynamo.on_compile_start(lambda *_: restorers.append(collect_garbage_rarely()))
-    torch._dynamo.on_compile_end(lambda *_: restorers.pop()())
+    _collect_rarely_while_compiling()
     if is_sharded:
         _never_trace(ShardedTensor)
         DYNAMO.wrap("torch._dynamo.variables.builder:VariableBuilder.__call__")(_trace)
         DYNAMO.wrap("torch._dynamo.guards:GuardBuilder.TENSOR_MATCH")(_guard)
+
+
+def _collect_rarely_while_compiling() -> None:
+    """Tracing makes millions of objects, and full collections would take a tenth of its time."""
+    dynamo: Any = torch._dynamo
+    usual = ExitStack()
+    dynamo.on_compile_start(lambda *_: usual.callback(collect_garbage_rarely()))
+    dynamo.on_compile_end(lambda *_: usual.close())
 
 
 def _never_trace(cls: type) -> None:

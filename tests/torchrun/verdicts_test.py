@@ -3,7 +3,7 @@
 Tesón's verdict is that of the real torchrun, although a rank is also killed once under Tesón.
 
 A restart skips what has failed just after a save, and one such failure must be survived. So a bug
-next to a save recurs at each later save here, as a broken validation does.
+next to a save recurs at each later save here, as a broken validation does; see `failures_needed`.
 """
 
 import json
@@ -41,13 +41,20 @@ def points_of(steps):
     return [*points, ("end", 0), ("exit", 0)]
 
 
-def draw_event(draw, action, points):
+def failures_needed(action, last_step):
+    """How often a bug next to a save must strike, until restarts no longer hide it."""
+    has_steps_after_last_save = last_step % EVERY != 0
+    return 1 + (action in ACCIDENTS) + has_steps_after_last_save
+
+
+def draw_event(draw, action, last_step):
+    points = points_of(last_step)
     place = draw.choice(PLACES)
     steps = [step for each, step in points if each == place]
     if action in HABITS or not place.endswith("save"):
         steps = [draw.choice(steps)]
-    else:  # The kill may take the place of one accident, and two must be left.
-        steps = steps[draw.randrange(len(steps) - (2 if action in ACCIDENTS else 0)) :]
+    else:
+        steps = steps[-draw.randint(failures_needed(action, last_step), len(steps)) :]
     ranks = draw.choice([[0], [1], [0, 1]])
     return {"action": action, "place": place, "steps": steps, "ranks": ranks}
 
@@ -65,7 +72,7 @@ def draw_plan(seed):
         "has_barriers": draw.random() < 0.6,
         "asks": draw.random() < 0.6,
         "workers": draw.choice([0, 0, 1]),
-        "events": [draw_event(draw, action, points_of(steps)) for action in actions],
+        "events": [draw_event(draw, action, steps) for action in actions],
     }
 
 
@@ -76,9 +83,10 @@ def draw_kill(seed, plan):
     last = plan["events"][-1]
     if last["action"] not in HABITS:
         first = points.index((last["place"], last["steps"][0]))
-        # A kill at the only save before a bug would keep the script from ever reaching the bug.
-        points = [each for each in points[:first] if each[1] != last["steps"][-1] or not each[1]]
-        points = points or [("start", 0)]
+        points = points[:first] or [("start", 0)]
+        is_rare = len(last["steps"]) == failures_needed(last["action"], plan["steps"])
+        if is_rare and last["place"].endswith("save"):  # The restart might skip the bug.
+            points = [each for each in points if each != ("before_save", last["steps"][0])]
     place = draw.choice([each for each in PLACES if each in dict(points)])
     step = draw.choice([step for each, step in points if each == place])
     return f"{place}:{step}:{draw.randrange(2)}"

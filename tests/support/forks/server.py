@@ -102,7 +102,8 @@ def run_to_exit(words):
         if not isinstance(status, int):
             print(status, file=sys.stderr)
             status = 1
-    except BaseException:
+    except BaseException as error:
+        sys.last_value = error
         sys.excepthook(*sys.exc_info())
         status = 1
     threading._shutdown()

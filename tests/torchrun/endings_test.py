@@ -39,6 +39,11 @@ def test_a_single_exception_after_a_save_is_survived(case):
     assert run.summary()["steps"] == 40
 
 
+def test_a_kill_just_after_the_last_checkpoint_is_in_place_is_survived(case):
+    run = expect(run_with(case, "dies_in_the_last_save"), 0, "ended without a further step")
+    assert run.summary()["steps"] == 40 and run.summary()["failures_total"] == 1
+
+
 @pytest.mark.cold
 def test_a_forked_child_dies_of_sigterm(case):
     expect(run_with(case, "forks", "--max-restarts=0"), 0)

@@ -149,7 +149,7 @@ class Saves:
         """Reports the start of a write whose end we will see, such as that of `torch.save`.
 
         Returns a function to call at the end with whether the write has succeeded, or None if the
-        write belongs to no checkpoint.
+        write belongs to no checkpoint. A call with False may precede the one with True.
         """
         save = self.on_export(Content.WEIGHTS) if has_weights else self._current()
         if not save.step or not save.content or self.ignores_writes:
@@ -161,8 +161,13 @@ class Saves:
         self._sample(save)
         self._report(save, begins=True)
 
+        has_ended = False
+
         def end(has_succeeded: bool) -> None:
-            self.link.send(messages.Written(step=save.step, ends=True))
+            nonlocal has_ended
+            if not has_ended:
+                self.link.send(messages.Written(step=save.step, ends=True))
+            has_ended = True
             if has_succeeded and has_weights:
                 self._confirm(save, path)
             elif has_succeeded:

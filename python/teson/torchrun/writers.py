@@ -40,14 +40,19 @@ def begin(saves: Saves, path: object, has_weights: bool = True) -> Callable[[boo
 
 
 @contextlib.contextmanager
-def writing(saves: Saves, path: object, has_weights: bool = True) -> Iterator[bool]:
-    """Reports the start and end of a write, and yields whether it belongs to a checkpoint."""
+def writing(
+    saves: Saves, path: object, has_weights: bool = True
+) -> Iterator[Callable[[], None] | None]:
+    """Reports the start and end of a write.
+
+    Yields None if the write belongs to no checkpoint, or else a function to report its end early.
+    """
     end = begin(saves, path, has_weights)
     if end is None:
-        yield False
+        yield None
         return
     try:
-        yield True
+        yield functools.partial(end, False)
     except Exception:  # The script may catch the error, and train on.
         end(False)
         raise
@@ -92,7 +97,11 @@ def _is_disk_full(error: Exception, folder: Path) -> bool:
 
 
 def _write_atomically(
-    saves: Saves, staged: Path, target: Path, write: Callable[[Any], None]
+    saves: Saves,
+    staged: Path,
+    target: Path,
+    write: Callable[[Any], None],
+    report_end: Callable[[], None],
 ) -> bool:
     """Writes to `staged` and renames that file, so a kill leaves the old or the new `target`.
 
@@ -106,6 +115,7 @@ def _write_atomically(
             os.fsync(file.fileno())
             staged.chmod(old.st_mode)
             os.chown(staged, -1, old.st_gid)
+        report_end()  # A kill just after the rename must not make the checkpoint seem unwritten.
         try:
             staged.replace(target)
         except OSError:  # The folders have different quotas, or the mount cannot rename.
@@ -138,20 +148,20 @@ def _write(saves: Saves, value: object, path: Any, write: Callable[[Any], None])
     `write` is the library's own function, and takes the path to write to.
     """
     has_weights = bool(saves.observe(_has_weights, saves, value))
-    with writing(saves, path, has_weights) as is_checkpoint:
+    with writing(saves, path, has_weights) as report_end:
         target = Path(os.path.realpath(path))
         is_new = not target.exists()
         if not is_new and not target.is_file():
             return write(path)
-        folder = is_checkpoint and saves.observe(saves.protection.staging_folder, target)
+        folder = report_end and saves.observe(saves.protection.staging_folder, target)
         announce(FileEvent(Change.REPLACE if folder or is_new else Change.WRITE, str(target)))
         with muted():
-            if folder:
+            if report_end and folder:
                 link = saves.link
                 folder /= f".staged-{link.job.label}-{link.rank}-{threading.get_native_id()}"
                 link.send(messages.Staged(str(folder)))
                 # torch.save stores the file's name in the file.
-                if _write_atomically(saves, folder / Path(path).name, target, write):
+                if _write_atomically(saves, folder / Path(path).name, target, write, report_end):
                     return
             elif _write_in_place(saves, path, target, write):
                 return

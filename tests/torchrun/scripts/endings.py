@@ -23,7 +23,14 @@ def is_first_time(name):
     return is_new
 
 
+def replace_and_die(*paths, replace=os.replace):
+    replace(*paths)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 def save(step):
+    if habit == "dies_in_the_last_save" and step == 40:
+        os.replace = replace_and_die  # Tesón makes the save atomic with this function.
     if dist.get_rank() == 0:
         torch.save([step, net.state_dict(), optimizer.state_dict()], CHECKPOINT)
     dist.barrier()

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 
 import pytest
 from launching import SCRIPTS, WAITING, assert_close, launch, plain, sha_of
@@ -48,7 +49,9 @@ def test_all_workers_together_load_what_plain_python_does(case, kinds):
 
 def test_augmented_batches_are_those_of_a_worker_that_loads_all(case):
     command = [TRAINER, "augmented"]
-    whole = launch(case, "whole", command, env={"TESON_LOAD_ALL": "1"})
+    launch(case, "whole", command, options=["--steps=3"], env={"TESON_LOAD_ALL": "1"})
+    shutil.rmtree(case.folder / "whole/notes")  # The checkpoint alone must keep that choice.
+    whole = launch(case, "whole", command)
     launch(case, "run", command, replicas=1, options=["--shards=2", "--steps=3"])
     run = launch(case, "run", command, **KILL)
     assert sha_of(run) == sha_of(whole) and not notices(run), run.text()

@@ -76,6 +76,7 @@ class ScriptState:
             self.position.target = [
                 LoopFrame(**each) for each in saved.load(saved.skeleton["frames"])
             ]
+            self._dealer.decisions |= saved.skeleton.get("dealing", {})
             self._found = saved.load(saved.skeleton.get("surroundings"))
             if self._found:
                 self.surroundings.seek(self._found)
@@ -191,6 +192,7 @@ class ScriptState:
                 yield from self.position.loop(values, scope, at_top)
         except GeneratorExit:  # The script has left the loop with `break`.
             pass
+        self._value = None  # A deferred batch keeps its loader's workers alive.
         if is_outermost and not self._saved:
             self._workers.leave_loop()
         if is_outermost and not self._saved and (was_replaying or self._workers.step > first_step):
@@ -242,6 +244,7 @@ class ScriptState:
             "version": self.version,
             "accelerators": accelerators.save(),
             "value": digest(self._value),
+            "dealing": self._dealer.decisions,
             "dealt": dealt,
             "random": randomness.get_state(),
             "files": results.checksums() if results else {},

@@ -44,7 +44,9 @@ class Dealer:
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
-        self._decisions: dict[object, str] = {}  # why a loader is not dealt, or ""
+        # For each loader, why it is not dealt, or "". A run restored from a bucket lacks the notes
+        # by which its workers have agreed on these, so checkpoints have them too.
+        self.decisions: dict[object, str] = {}
         self._said: set[object] = set()
         # This worker's indices in the latest step of each length, from which prefetching guesses.
         self._owned: dict[int, list[int]] = {}
@@ -114,9 +116,9 @@ class Dealer:
         if not self._runner.workers.may_restart:
             return False
         key = "dealing", site, name
-        if key not in self._decisions:
-            self._decisions[key] = notes.agree(key, find_obstacle)
-        if obstacle := self._decisions[key]:
+        if key not in self.decisions:
+            self.decisions[key] = notes.agree(key, find_obstacle)
+        if obstacle := self.decisions[key]:
             self.explain(obstacle, is_evaluation)
         return not obstacle
 

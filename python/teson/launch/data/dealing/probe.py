@@ -201,8 +201,8 @@ def probe_loader(loader: Any, first: object, second: object) -> Verdict:
         vars(own).update(persistent_workers=False, pin_memory=False, _iterator=None)
         return list(own)[-1]
 
-    verdict: Verdict
-    verdict, digests = ask([_Probe(first, second)], min(loader.num_workers, 1))
+    found: tuple[Verdict, _Digests] = ask([_Probe(first, second)], min(loader.num_workers, 1))
+    verdict, digests = found
     if loader.num_workers > 1 and verdict == Verdict():
         if _digests(ask([Request(), second], workers=2)) != digests:
             return Verdict(state="a batch depends on which of the loader's workers loads it")

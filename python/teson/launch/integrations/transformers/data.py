@@ -175,6 +175,10 @@ class Lookahead(Iterator[Any]):
         self._ahead += islice(self.source, max(batches - len(self._ahead), 0))
         return self._ahead[:batches]
 
+    def drop(self, batches: int) -> None:
+        """Consumes batches that `peek` has returned."""
+        del self._ahead[:batches]
+
     def __next__(self) -> Any:
         batch = self._ahead.pop(0) if self._ahead else next(self.source)
         self.taken += 1

@@ -81,11 +81,12 @@ class Microbatches(list[DeferredBatch]):
             yield from middle
         yield last
 
-    def _ends_step(self, step: object) -> bool:
+    def _ends_step(self, step: int | None) -> bool:
         """Whether the loop is at the first of a whole step's batches, by its variable `step`."""
         run = self._trainer._teson
         is_whole = len(self) == self._trainer.args.gradient_accumulation_steps
-        return is_whole and step == run.batches - len(self) and step % len(self) == 0
+        first: int = run.batches - len(self)
+        return is_whole and step == first and first % len(self) == 0
 
     def _add_losses(self, count: int) -> bool:
         """Adds the next losses with the loop's rounding. Returns False if the loop must do that."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any, Callable
@@ -153,6 +152,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         raw = [] if is_format_1 else run.lookahead.peek(num_batches)
         taken = run.lookahead.taken
         if raw and type(raw[0]) is DeferredBatch:
+            run.lookahead.drop(len(raw))
             return self._teson_deal(raw)
         if raw:
             run.begin_step(raw)
@@ -170,7 +170,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         measure = functools.partial(dealt.measure, self, is_linear)
         current.runner().dealer.begin_step(batches, measure)
         run.begin_step(batches)
-        run.batches += len(list(itertools.islice(run.lookahead, len(batches))))
+        run.batches += len(batches)
         count = dealt.count_items(batches, self.args.device)
         if len(batches) > 2 and not self.callback_handler.handles("on_substep_end"):
             return dealt.Microbatches(batches, self), count
@@ -332,11 +332,12 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         obstacle = self._teson_obstacle(["evaluation_loop"], "prediction_step")
         if "inputs" in self.args.include_for_metrics:
             obstacle = "include_for_metrics has the inputs"
-        if not obstacle:
+        if obstacle:
+            runner.dealer.explain(obstacle, of_evaluation=True)
+            yield from loader
+        else:
             site = "evaluation", self._teson.place
-            return runner.dealer.read(loader, site, step_size=None, is_seeded=True)
-        runner.dealer.explain(obstacle, of_evaluation=True)
-        return iter(loader)
+            yield from runner.dealer.read(loader, site, step_size=None, is_seeded=True)
 
     def prediction_step(
         self, model: torch.nn.Module, inputs: object, *others: object, **keywords: object

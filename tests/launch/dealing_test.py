@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 
+import on_mock_gpus
 import pytest
 from launching import SCRIPTS, WAITING, assert_close, launch, plain, sha_of
 
@@ -160,3 +161,11 @@ def test_a_collator_may_run_the_sharded_model(case):
     run = launch(case, "run", command, options=["--shards=2"])
     assert_close(result_in(run.text()), result_in(plain(case, command)))
     assert "since loading a batch runs a Model" in run.text(), run.text()
+
+
+@pytest.mark.cold
+def test_dealt_batches_reach_a_mock_gpu(case):
+    command = [TRAINER, "gpu"]
+    run = on_mock_gpus.launch(case, "run", command, WAITING, replicas=2)
+    assert_close(result_in(run.text()), result_in(plain(case, [TRAINER])), tolerance=1e-4)
+    assert not notices(run)

@@ -94,7 +94,9 @@ class Model(torch.nn.Sequential):
             meter["ids"] += int(input_ids.sum())
             meter["passes"] += 1
         logits = super().forward(input_ids)
-        total = torch.nn.functional.cross_entropy(logits.transpose(1, 2), labels, reduction="sum")
+        total = torch.nn.functional.cross_entropy(
+            logits.flatten(0, 1), labels.flatten(), reduction="sum"
+        )
         return {"loss": total / (num_items_in_batch or labels.numel()), "logits": logits}
 
 
@@ -118,7 +120,7 @@ arguments = transformers.TrainingArguments(
     logging_steps=1,
     save_strategy="no",
     report_to="none",
-    use_cpu=True,
+    use_cpu="gpu" not in kinds,
 )
 trainer = transformers.Trainer(
     Model(torch.nn.Embedding(16, 8), torch.nn.Linear(8, 16)),

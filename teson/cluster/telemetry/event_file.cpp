@@ -1,5 +1,6 @@
 #include "teson/cluster/telemetry/event_file.h"
 
+#include <algorithm>
 #include <array>
 
 #include <fcntl.h>
@@ -9,9 +10,13 @@
 #include "teson/base/file.h"
 #include "teson/base/host_name.h"
 #include "teson/base/little_endian.h"
+#include "teson/base/parse_number.h"
 
 namespace teson::cluster {
 namespace {
+
+constexpr std::string_view event_file_prefix = "events.out.tfevents.";
+constexpr std::string_view event_file_suffix = ".teson";
 
 // CRC-32C (Castagnoli), reflected.
 constexpr std::array<std::uint32_t, 256> crc_table = [] {
@@ -71,6 +76,19 @@ std::string event_at(std::int64_t wall_ns) {
   return event;
 }
 
+// The fields that follow the time in a record's event. Removes the record from `records`.
+std::string_view take_fields(std::string_view& records) {
+  constexpr std::size_t header_size = 12;
+  constexpr std::size_t time_size = 9;
+  constexpr std::size_t checksum_size = 4;
+  // Only short records are of interest, whose size is in their first byte.
+  const std::size_t size = records.empty() ? 0 : static_cast<unsigned char>(records.front());
+  if (size < time_size || records.size() < header_size + size + checksum_size) return {};
+  const std::string_view fields = records.substr(header_size + time_size, size - time_size);
+  records.remove_prefix(header_size + size + checksum_size);
+  return fields;
+}
+
 }  // namespace
 
 std::string first_record(std::int64_t wall_ns) {
@@ -110,11 +128,27 @@ std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
 Result<Fd> create_event_file(const std::filesystem::path& folder, std::int64_t wall_ns) {
   // Files of one folder are read in the order of their names.
   const std::filesystem::path path =
-      folder / fmt::format("events.out.tfevents.{}.{}.{}{}", wall_ns / 1'000'000'000, host_name(),
+      folder / fmt::format("{}{}.{}.{}{}", event_file_prefix, wall_ns / 1'000'000'000, host_name(),
                            ::getpid(), event_file_suffix);
   TESON_TRY(Fd fd, open_file(path, O_WRONLY | O_CREAT | O_APPEND));
   TESON_TRY_VOID(write_all(fd.get(), first_record(wall_ns), path));
   return fd;
+}
+
+// Earlier releases used no suffix, and a host's name can make their names look like a script's. But
+// their second record is a `start_record`. SummaryWriter writes one only third, for `purge_step`.
+bool is_own_event_file(const std::filesystem::path& path) {
+  const std::string name = path.filename();
+  if (!name.starts_with(event_file_prefix)) return false;
+  if (name.ends_with(event_file_suffix)) return true;
+  if (!parse_number<int>(name.substr(name.rfind('.') + 1))) return false;
+  std::array<char, 128> head{};
+  const auto fd = open_file(path, O_RDONLY);
+  const ssize_t size = fd ? ::read(fd->get(), head.data(), head.size()) : 0;
+  std::string_view records(head.data(), std::max<ssize_t>(size, 0));
+  constexpr std::string_view session_start = "\x3a\x02\x08\x01";
+  return take_fields(records).ends_with("brain.Event:2") &&
+         take_fields(records).ends_with(session_start);
 }
 
 }  // namespace teson::cluster

@@ -16,13 +16,12 @@ struct Scalar {
   double value = 0;
 };
 
-/// Ends the names of our event files, since a script may write its own into the same folder.
-inline constexpr std::string_view event_file_suffix = ".teson";
-
 /// Makes a new file that TensorBoard reads, with its first record, and returns it for appending.
 /// Each record is a protobuf message `Event` with its length and their checksums
 /// (tensorflow/core/lib/io/record_writer.h, core/util/event.proto).
 Result<Fd> create_event_file(const std::filesystem::path& folder, std::int64_t wall_ns);
+/// Whether any release of Tesón has made the file. A script may write its own into the same folder.
+bool is_own_event_file(const std::filesystem::path& path);
 
 std::string first_record(std::int64_t wall_ns);
 /// Makes TensorBoard drop what was written of this step and later ones, in any file.

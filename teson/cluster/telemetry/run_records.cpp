@@ -20,9 +20,7 @@ Result<void> move_records(const job::RunPaths& from, const std::filesystem::path
                               from.summary(), from.report()};
   std::error_code code;
   for (const std::filesystem::path& file : std::filesystem::directory_iterator(from.dir, code)) {
-    const std::string name = file.filename();
-    const bool is_record = contains(records, file) || (name.starts_with("events.out.tfevents.") &&
-                                                       name.ends_with(event_file_suffix));
+    const bool is_record = contains(records, file) || is_own_event_file(file);
     if (is_record) std::filesystem::rename(file, to / file.filename(), code);
     if (code) return fail_errno("move", file, code.value());
   }

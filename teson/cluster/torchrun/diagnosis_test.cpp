@@ -95,14 +95,14 @@ TEST(HangLimit, doubles_at_one_step_and_spares_ranks_outside_a_step) {
 }
 
 // The seconds after which a start without a step is ended, or 0 if it survives ten hours.
-int seconds_to_hang_at_start(HangLimit& limit, bool is_resting) {
+int seconds_to_hang_at_start(HangLimit& limit, bool is_resting, bool has_recorded_step = true) {
   Stalls stalls;
   stalls.set_resting(is_resting);
   for (int tick = 1; tick <= 72000; ++tick) {
     if (!stalls.tick()) continue;
     if (!is_resting) stalls.on_answer(0, {});  // A resting rank need not have imported torch.
     (void)stalls.judge(0);
-    if (limit.judge_start(stalls) != HangLimit::Hang::none) return tick / 2;
+    if (limit.judge_start(stalls, has_recorded_step) != HangLimit::Hang::none) return tick / 2;
   }
   return 0;
 }
@@ -118,6 +118,13 @@ TEST(HangLimit, covers_the_first_start_but_lets_a_slow_one_finish) {
   EXPECT_EQ(seconds_to_hang_at_start(after_a_step, true), 300);
   HangLimit automatic(std::nullopt);
   EXPECT_EQ(seconds_to_hang_at_start(automatic, true), 0);
+}
+
+TEST(HangLimit, ends_only_an_idle_start_while_the_run_has_no_step) {
+  HangLimit limit(std::chrono::seconds(10));
+  EXPECT_EQ(seconds_to_hang_at_start(limit, false, /*has_recorded_step=*/false), 0);
+  EXPECT_EQ(seconds_to_hang_at_start(limit, true, /*has_recorded_step=*/false), 10);
+  EXPECT_EQ(seconds_to_hang_at_start(limit, false, /*has_recorded_step=*/false), 0);
 }
 
 TEST(Slowdown, is_reported_once_and_evaluations_are_none) {

@@ -56,7 +56,8 @@ std::optional<HangWatch::Hang> HangWatch::poll(const Status& status) {
   }
   // Without hooks no step would ever be seen, and there would be no stacks to show.
   nodes_.tell_all(Order::poll, {{"is_starting", status.steps == 0 && status.has_hooks}});
-  const auto hang = status.steps == 0 ? limit_.judge_start(stalls_)
+  const bool has_recorded_step = !job_.progress.history.steps.empty();
+  const auto hang = status.steps == 0 ? limit_.judge_start(stalls_, has_recorded_step)
                                       : limit_.judge_training(stalls_, status.furthest_step,
                                                               status.cost_of_restart);
   const auto seconds = static_cast<int>(to_seconds(limit_.step_limit()));

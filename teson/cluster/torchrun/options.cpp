@@ -42,7 +42,8 @@ std::span<const Option> options() {
        "Restart once, just after the first checkpoint, and train on only if nothing differs"},
       {"hang-timeout", "auto", "auto|[0-9]{1,9}", "seconds, or auto",
        "Restart after so many seconds without a step or a collective; the first start counts only "
-       "while it is idle. auto ends only a deadlock within a step, in a job that is known to resume. 0 leaves all to the script's own timeout"},
+       "while it is idle. auto ends only a deadlock within a step, in a job that is known to "
+       "resume. 0 leaves all to the script's own timeout"},
       {"same-run", "", nullptr, "",
        "Continue the earlier run of this command, whatever has changed since"},
       {"protect-files", "auto", "auto|always", "auto or always",

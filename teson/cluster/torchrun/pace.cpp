@@ -17,14 +17,14 @@ bool HangLimit::is_past_given(const Stalls& stalls) const {
   return given_ > Duration::zero() && stalls.stalled() >= given_;
 }
 
-HangLimit::Hang HangLimit::judge_start(const Stalls& stalls) {
+HangLimit::Hang HangLimit::judge_start(const Stalls& stalls, bool has_recorded_step) {
   if (!is_past_given(stalls)) return Hang::none;
   if (rest_limit_ && stalls.rested() >= *rest_limit_) {
     *rest_limit_ *= 4;
     return Hang::at_start;
   }
   const Duration limit = start_limit_.value_or(std::chrono::minutes(30));
-  if (stalls.stalled() < limit) return Hang::none;
+  if (!has_recorded_step || stalls.stalled() < limit) return Hang::none;
   start_limit_ = 4 * limit;
   return Hang::at_start;
 }

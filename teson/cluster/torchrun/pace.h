@@ -30,7 +30,8 @@ class HangLimit {
   void on_first_step(Duration since_start, double step_seconds);
   /// Checks for a hang in an attempt that has yet to make a step, and may be loading or compiling.
   /// Until a start has shown how long it takes, the given limit counts only while the ranks rest.
-  Hang judge_start(const Stalls& stalls);
+  /// Busy ranks have no limit at all until the run has a recorded step, since none may ever come.
+  Hang judge_start(const Stalls& stalls, bool has_recorded_step);
   /// Checks for a hang after the attempt's first step. `at_stake`: the time that a needless restart
   /// would cost. Without --hang-timeout, a shorter stall is never a hang.
   Hang judge_training(const Stalls& stalls, std::int64_t furthest_step, Duration at_stake = {});

@@ -21,6 +21,7 @@
 #include "teson/cluster/takeover/lease.h"
 #include "teson/cluster/torchrun/default_folder.h"
 #include "teson/cluster/torchrun/keeper.h"
+#include "teson/cluster/torchrun/lateness.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/cluster/torchrun/rendezvous.h"
 #include "teson/cluster/torchrun/stream_lender.h"
@@ -28,7 +29,6 @@
 #include "teson/console/output.h"
 #include "teson/data/installed_python.h"
 #include "teson/job/config_keys.h"
-#include "teson/job/summary.h"
 
 namespace teson::apps {
 namespace {
@@ -192,11 +192,7 @@ std::optional<int> serve_controller(const job::Config& config,
   const auto has_successor = [&] {
     return (is_named || folder.has_had_controller()) && is_taken_over({find_folder()});
   };
-  // Spares may come after the job has completed.
-  const auto is_completed = [](const std::filesystem::path& dir) {
-    const auto summary = job::read_summary(job::RunPaths{dir}.summary());
-    return summary && summary->status == "completed";
-  };
+  const torchrun::Lateness lateness(config, find_folder());
   const int nodes_min = session.hosts.count_min;
   torchrun::WaitingRoom room(is_named ? named_dir / "waiting" : folder.waiting_room(),
                              nodes_min > 0 ? nodes_min : config.cluster.workers());
@@ -210,7 +206,7 @@ std::optional<int> serve_controller(const job::Config& config,
   if (session.dry_run) return ExitStatus::done;
 
   Instant hint_at = now() + torchrun::WaitingRoom::patience;
-  const bool may_begin = !is_completed(is_named ? named_dir : folder.first());
+  const bool may_begin = !lateness.has_missed_run(is_named ? named_dir : folder.first());
   const auto stops_waiting = [&] {
     if (now() >= hint_at) {
       hint_at = Instant::max();
@@ -221,7 +217,8 @@ std::optional<int> serve_controller(const job::Config& config,
   const int status = serve_torchrun_job(rendezvous.address.to_string(),
                                         {find_folder, stops_waiting, [&] { room.close(); }});
   if (status == stopped_waiting) return std::nullopt;
-  return status == nobody_came && is_completed(find_folder()) ? ExitStatus::done : status;
+  return status == nobody_came && lateness.has_missed_run(find_folder()) ? ExitStatus::done
+                                                                         : status;
 }
 
 Result<int> run_job(TorchrunArguments& arguments) {

@@ -24,10 +24,18 @@ RankFailure RankFailure::read(JsonFields& fields, int node) {
 }
 
 bool is_victim(const RankFailure& failure) {
-  // NCCL's watchdog aborts the process. torchft reports a lost manager as a transport error.
-  constexpr std::array signs = {
-      "DistBackendError", "DistNetworkError", "DistStoreError",     "gloo/", "NCCL", "by peer",
-      "pair closure",     "SIGABRT",          "\"transport error\""};
+  // NCCL's watchdog aborts the process, which a shell reports as 134. torchft reports a lost
+  // manager as a transport error.
+  constexpr std::array signs = {"DistBackendError",
+                                "DistNetworkError",
+                                "DistStoreError",
+                                "gloo/",
+                                "NCCL",
+                                "by peer",
+                                "pair closure",
+                                "SIGABRT",
+                                "exit code 134",
+                                "\"transport error\""};
   return std::ranges::any_of(
       signs, [&](const char* sign) { return failure.cause.find(sign) != std::string::npos; });
 }
@@ -47,7 +55,7 @@ bool is_own_exception(const RankFailure& failure) {
 bool is_own_failure(const RankFailure& failure) {
   return is_own_exception(failure) || failure.is_scripts_status ||
          failure.cause.starts_with("OutOfMemory") ||
-         (failure.is_crash && !failure.has_script_ended);
+         (failure.is_crash && !failure.has_script_ended && !is_victim(failure));
 }
 
 bool is_disk_full(const RankFailure& failure) {

@@ -36,7 +36,7 @@ bool may_be_from_loading(const RankFailure& failure, const std::string& earlier,
 /// Whether the failure is an exception of the script, unrelated to a GPU or a collective.
 bool is_own_exception(const RankFailure& failure);
 /// Whether the failure is such an exception, a lack of memory, the script's own exit code, or a
-/// crash before the script's end.
+/// crash before the script's end. An abort is none of these, since it may be NCCL's watchdog's.
 bool is_own_failure(const RankFailure& failure);
 bool is_disk_full(const RankFailure& failure);
 

@@ -24,6 +24,7 @@ const RankFailure of_launcher{.cause = "exit code 1"};
 const RankFailure as_victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
 const RankFailure by_kill{0, "SIGKILL"};
 const RankFailure by_crash{.cause = "SIGSEGV", .is_crash = true};
+const RankFailure by_abort{.cause = "SIGABRT", .is_crash = true};
 
 // An attempt of a script that saves after every tenth step.
 EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFailure> failure = {}) {
@@ -54,11 +55,9 @@ void expect_outcomes(const std::vector<OutcomeRow>& rows) {
 
 // Reads an example such as "0-10 exception, 3x 10-14 SIGKILL".
 std::vector<EndedAttempt> read_example(std::string_view example) {
-  const std::map<std::string, std::optional<RankFailure>> endings{{"success", std::nullopt},
-                                                                  {"exception", in_validation},
-                                                                  {"exit", by_exit},
-                                                                  {"SIGSEGV", by_crash},
-                                                                  {"SIGKILL", by_kill}};
+  const std::map<std::string, std::optional<RankFailure>> endings{
+      {"success", std::nullopt}, {"exception", in_validation}, {"exit", by_exit},
+      {"SIGSEGV", by_crash},     {"SIGABRT", by_abort},        {"SIGKILL", by_kill}};
   std::vector<EndedAttempt> attempts;
   while (!example.empty()) {
     std::istringstream words{std::string(take_until(example, ','))};
@@ -103,6 +102,17 @@ TEST(Outcome, a_crash_after_the_scripts_end_has_skipped_nothing) {
   RankFailure at_exit = by_crash;
   at_exit.has_script_ended = true;
   expect_outcomes({{{steps(0, 30, at_exit), steps(30, 30)}, Outcome::Kind::completed}});
+}
+
+TEST(Outcome, an_abort_after_the_last_save_is_the_scripts_only_if_it_recurs) {
+  const RankFailure behind_shell{.cause = "exit code 134", .is_crash = true};
+  for (const RankFailure& abort : {by_abort, behind_shell}) {
+    expect_outcomes({
+        {{steps(0, 30, abort), steps(30, 30)}, Outcome::Kind::completed},
+        {{steps(0, 20, abort), steps(20, 30, abort), steps(30, 30)}, Outcome::Kind::failed},
+        {{steps(0, 30, abort), steps(30, 30, abort), steps(30, 30, abort)}, Outcome::Kind::failed},
+    });
+  }
 }
 
 TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not_fail) {

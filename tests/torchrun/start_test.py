@@ -7,13 +7,17 @@ import socket
 
 import pytest
 from harness import wait_until
+from interpreter import PYTHON
 from torchrunning import BUILD, SCRIPTS, TWO, expect, free_port, start, torchrun
 
 pytestmark = pytest.mark.forks("torch")
 
 STARTS = SCRIPTS / "starts.py"
 COUNTED = "after rank 0, the store counts to 7"
-OLDEST_PYTHON = BUILD / "oldest_torch/bin/python"
+OLDER_PYTHONS = {
+    "2.3": BUILD / "oldest_torch/bin/python",
+    "2.7": BUILD / "torch-2.7.1/venv/bin/python",
+}
 
 
 def start_node(case, port, rank, *words, **variables):
@@ -44,26 +48,41 @@ def test_two_nodes_share_the_store(case):
 
 @pytest.mark.soak
 @pytest.mark.cold
-def test_the_oldest_torch_gets_its_own_server(case):
-    if not OLDEST_PYTHON.exists():
-        pytest.skip("torch 2.3 is not installed (tools/setup --soak-tools)")
+@pytest.mark.parametrize("release", OLDER_PYTHONS)
+def test_an_older_torch_gets_its_own_server(case, release):
+    if not OLDER_PYTHONS[release].exists():
+        pytest.skip(f"torch {release} is not installed (tools/setup --soak-tools, --other-torches)")
     words = [*TWO, "--max-restarts=0", STARTS, "uses_store"]
-    expect(start(case, *words, TESON_PYTHON=OLDEST_PYTHON), 0, COUNTED)
+    expect(start(case, *words, TESON_PYTHON=OLDER_PYTHONS[release]), 0, COUNTED)
 
 
-@pytest.mark.soak
-@pytest.mark.cold
-def test_a_server_that_is_killed_is_replaced(case):
+def signal_the_server(run, number):
     psutil = pytest.importorskip("psutil")
-    run = start(case, *TWO, STARTS, "uses_store")
 
     def servers():
         found = psutil.Process(run.process.pid).children(recursive=True)
         return [each for each in found if "store_server.py" in " ".join(each.cmdline())]
 
     wait_until(servers, 300, run.text)
-    servers()[0].kill()
+    servers()[0].send_signal(number)
+
+
+@pytest.mark.soak
+@pytest.mark.cold
+def test_a_server_that_is_killed_is_replaced(case):
+    run = start(case, *TWO, STARTS, "uses_store")
+    signal_the_server(run, signal.SIGKILL)
     expect(run, 0, COUNTED)
+
+
+@pytest.mark.soak
+@pytest.mark.cold
+def test_rank_0_hosts_the_store_once_the_server_has_failed(case):
+    run = start(case, *TWO, "--max-restarts=0", STARTS, "none")
+    signal_the_server(run, signal.SIGALRM)
+    assert expect(run, 0, "has ended with status 142").text().count("rank 0 hosts the store") == 1
+    assert [each["cause"] for each in run.summary()["failures"]] == ["its store has failed"]
+    assert run.summary()["steps"] == 3
 
 
 @pytest.mark.soak
@@ -71,6 +90,14 @@ def test_a_script_may_name_its_own_port_or_that_of_the_endpoint(case):
     expect(start(case, *TWO, "--max-restarts=0", STARTS, "own_port", free_port(), name="own"), 0)
     port = free_port()
     words = ["--max-restarts=0", STARTS, "own_port", port]
+    for node in [start_node(case, port, rank, *words) for rank in range(2)]:
+        expect(node, 0)
+
+
+@pytest.mark.soak
+def test_a_script_behind_no_python_may_name_the_port_of_the_endpoint(case):
+    port = free_port()
+    words = ["--max-restarts=0", "--no-python", PYTHON, STARTS, "own_port", port]
     for node in [start_node(case, port, rank, *words) for rank in range(2)]:
         expect(node, 0)
 
@@ -130,6 +157,17 @@ def test_the_other_nodes_begin_without_node_0_which_may_join_later(case):
     for node in nodes:
         expect(node, 0)
     assert not (nodes[0].folder / "waiting").exists()
+
+
+@pytest.mark.soak
+@pytest.mark.waits
+def test_the_other_nodes_begin_a_new_command_in_the_folder_of_a_completed_run(case):
+    for ranks, word in [((0, 1), "first"), ((1, 2), "second")]:
+        port = free_port()
+        words = ["--no-python", "sh", "-c", "touch $0-$RANK", word]
+        for node in [start_node(case, port, rank, *words) for rank in ranks]:
+            expect(node, 0)
+        assert len(list(case.folder.glob(f"{word}-[01]"))) == 2
 
 
 @pytest.mark.soak

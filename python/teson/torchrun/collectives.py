@@ -233,7 +233,10 @@ def serve_other_ports(job: messages.Job) -> None:
 def _port_of_static_endpoint(job: messages.Job) -> int | None:
     """Returns None if the job has no such endpoint, or if a further launcher may use the port."""
     options = job.options
-    if job.nodes == 1 or options["rdzv-backend"] != "static" or options["no-python"] == "1":
+    if job.nodes == 1 or options["rdzv-backend"] != "static":
+        return None
+    # Behind --no-python, a further launcher gives its ranks another MASTER_PORT.
+    if options["no-python"] == "1" and os.environ.get("MASTER_PORT") != str(job.port):
         return None
     port = options["rdzv-endpoint"].rpartition(":")[2] or options["master-port"]
     return int(port) if port.isdigit() else _DEFAULT_PORT

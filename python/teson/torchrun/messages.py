@@ -131,6 +131,11 @@ class Refused(NodeReport):
 
 
 @dataclass
+class StoreEnded(NodeReport):
+    status: int  # as a shell reports it
+
+
+@dataclass
 class Input(NodeReport):
     name: str  # "/path", "$VARIABLE" or "setting#stage"
     digest: str  # empty if the name has turned out to be no input

@@ -84,6 +84,8 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return job_.warn_once(message.text("text"));
     case NodeReport::refused:
       return on_node_refusal(node, message.text("text"));
+    case NodeReport::store_ended:
+      return on_store_failure(message.whole<int>("status"));
     case NodeReport::input:
       return progress().on_input(message.text("name"), message.text("digest"));
     case NodeReport::compared:
@@ -211,6 +213,17 @@ void GroupSupervisor::on_node_refusal(int node, const std::string& text) {
   parts_.cordon.add(host, run_.has_elastic_group() ? unhealthy : suspect);
   parts_.groups.tell(group(), ReplicaLifecycle::Failed{{ErrorKind::failed, reason}});
   run_.workers.kill(replica_, node, SIGKILL);
+}
+
+// Ranks that start would wait for the store until their timeout. Ranks that train may never need it.
+void GroupSupervisor::on_store_failure(int status) {
+  job_.warn_once(fmt::format(
+      "the job's store has ended with status {}, and `teson logs` shows why. From the next start "
+      "on, rank 0 hosts the store",
+      status));
+  nodes_.give_up_store();
+  if (attempt_.life.has_ranks() && progress().count() == 0 && !parts_.stops.is_stopping())
+    end_with({.restart = "its store has failed"});
 }
 
 void GroupSupervisor::prepare(int node) {

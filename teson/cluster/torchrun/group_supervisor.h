@@ -77,6 +77,7 @@ class GroupSupervisor {
   void on_rank_report(int node, int rank, RankReport kind, JsonFields& message);
   void audit(int rank, JsonFields& message);
   void on_node_refusal(int node, const std::string& text);
+  void on_store_failure(int status);
   void prepare(int node);
   void survey();
   void start_ranks(JsonFields& surveyed);

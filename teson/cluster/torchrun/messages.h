@@ -20,6 +20,7 @@ enum class NodeReport : std::uint8_t {
   output,       ///< what the ranks print
   notice,       ///< a warning; each distinct text is shown once
   refused,      ///< the job cannot run on this node
+  store_ended,  ///< the server of the store has failed
   input,        ///< the digest of something on which the result depends
   compared,     ///< a framework's settings differ from those of the earlier session
   unprotected,  ///< a file of the earlier session is changed without being kept

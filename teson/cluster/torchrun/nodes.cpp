@@ -105,7 +105,7 @@ int Nodes::processes() const {
 void Nodes::start(nlohmann::ordered_json fields) {
   fields["address"] = ready_[first()].address;
   fields["port"] = ready_[first()].port;
-  fields["has_store"] = ready_[first()].has_store;
+  fields["has_store"] = ready_[first()].has_store && !has_store_failed_;
   int first_rank = 0;
   for (const int node : order_) {
     const Ready& ready = ready_[node];

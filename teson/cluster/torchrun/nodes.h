@@ -48,6 +48,8 @@ class Nodes {
   int processes() const;
   /// Sends each node the order `start`, with its place and its command added to `fields`.
   void start(nlohmann::ordered_json fields);
+  /// Lets rank 0 host the store in all later attempts.
+  void give_up_store() { has_store_failed_ = true; }
 
  private:
   struct Ready {
@@ -69,6 +71,7 @@ class Nodes {
   std::map<int, std::vector<std::string>> commands_;  ///< by --node-rank
   std::vector<int> order_;                            ///< the nodes by their node ranks
   std::vector<NodeName> ranked_;                      ///< the nodes in rank order at the last start
+  bool has_store_failed_ = false;
 };
 
 }  // namespace teson::cluster::torchrun

@@ -94,15 +94,17 @@ class Store:
             )
 
     def check(self) -> None:
-        """Replaces a server that was killed. Its clients fail when they next use the store."""
+        """Replaces a server that was killed. Its clients fail when they next use the store.
+
+        After any other end of the server, the controller falls back to a store in rank 0.
+        """
         if not self._server or self._server.poll() is None:
             return
         if self._server.returncode == -signal.SIGKILL:
             self._server = None
             return self.serve()
-        text = f"the job's store has ended with status {self._server.returncode}; `teson logs` "
-        text += f"shows why. With {_OPT_OUT}=1, rank 0 hosts the store instead"
-        self._controller.send(messages.Notice(text))
+        code = self._server.returncode
+        self._controller.send(messages.StoreEnded(code if code >= 0 else 128 - code))
         self.close()
 
     def close(self) -> None:

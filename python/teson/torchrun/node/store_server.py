@@ -16,7 +16,8 @@ def main() -> None:
 
     listener, port = map(int, sys.argv[1:])
     options = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener}
-    if torch.__version__.startswith("2.4."):  # Its default server cannot take a socket.
+    release = tuple(map(int, torch.__version__.split(".")[:2]))
+    if (2, 4) <= release < (2, 8):  # Their default server cannot take a socket.
         options["use_libuv"] = False
     _store = torch.distributed.TCPStore("localhost", port, **options)  # type: ignore[attr-defined,arg-type]
     os.read(0, 1)

@@ -215,7 +215,7 @@ void GroupSupervisor::on_node_refusal(int node, const std::string& text) {
   run_.workers.kill(replica_, node, SIGKILL);
 }
 
-// Ranks that start would wait for the store until their timeout. Ranks that train may never need it.
+// Starting ranks would wait for the store until their timeout. Training ranks may never need it.
 void GroupSupervisor::on_store_failure(int status) {
   job_.warn_once(fmt::format(
       "the job's store has ended with status {}, and `teson logs` shows why. From the next start "

@@ -13,6 +13,7 @@
 namespace teson::cluster::torchrun {
 namespace {
 
+constexpr auto streams = "[0-3]|[0-9]+:[0-3](,[0-9]+:[0-3])*";
 constexpr auto which_streams = "0 to 3, or a list such as 0:1,1:3";
 
 }  // namespace
@@ -20,7 +21,6 @@ constexpr auto which_streams = "0 to 3, or a list such as 0:1,1:3";
 std::span<const Option> options() {
   constexpr auto any = ".*";
   constexpr auto number = "[0-9]{1,9}";
-  constexpr auto streams = "[0-3]|[0-9]+:[0-3](,[0-9]+:[0-3])*";
   // clang-format off
   static constexpr Option table[] = {
       {"nnodes", "", "[1-9][0-9]{0,3}(:[1-9][0-9]{0,3})?", "a number of nodes, or MIN:MAX",

@@ -12,7 +12,7 @@ from interpreter import needs, needs_python, needs_transformers
 from operating import enter_checkout, shell
 from torchrunning import free_port
 
-# The commands of these pages build on each other, so other tests follow each page as a whole.
+# Other tests run the commands of these pages, most of which build on each other.
 TUTORIALS = {
     "checkpoints",
     "configuration",
@@ -23,6 +23,7 @@ TUTORIALS = {
     "own_model",
     "quickstart",
     "replay",
+    "replicated_actors",
     "running",
     "sizing",
     "torchft",
@@ -30,6 +31,7 @@ TUTORIALS = {
     "torchrun_resume",
 }
 USES_THE_CLONE = re.compile(r"(teson|python) (.*(configs|examples)/|simulate )")
+# These need a cluster, a bucket or the user's own script.
 NEEDS_MORE = re.compile(r"--on |--spares |s3://| train\.py")
 # An indented command with its continuation lines.
 COMMAND = re.compile(r"^    (?:\$ )?((?:.*\\\n)*.*)", re.MULTILINE)

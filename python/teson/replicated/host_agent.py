@@ -34,7 +34,7 @@ class Machine(NamedTuple):
 class GpuShare(NamedTuple):
     """The GPUs that the job has on each host."""
 
-    count: int  # of all GPUs there
+    total: int  # the number of all GPUs there
     positions: list[int]
 
 

@@ -144,8 +144,10 @@ class Placement(Actor):
         env = {gpus.EXEMPT_VARIABLE: "1"}
         procs = host.procs = await _as_this_actor(host.mesh.spawn_procs, name=name, env=env)
         (host.name,) = (await controller().hosts_of.call_one(procs._procs)).values()
-        host.agent = await _as_this_actor(procs.spawn, name, HostAgent, self._settings.run_dir)
-        return host.agent
+        run_dir = self._settings.run_dir
+        agent: HostAgent = await _as_this_actor(procs.spawn, name, HostAgent, run_dir)
+        host.agent = agent
+        return agent
 
     async def _stop_agent(self, host: _Host) -> None:
         host.agent = None

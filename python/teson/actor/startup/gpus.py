@@ -27,7 +27,7 @@ class Request(NamedTuple):
     actor: str
     names: list[str]  # of all GPUs of its first host
     machines: list[str]
-    count: int  # of the GPUs that it needs on each machine
+    needed: int  # GPUs on each machine
     chosen: list[int] | None  # the positions that the user has given
 
 
@@ -109,13 +109,13 @@ class Reservations:
         """Taking the last GPUs leaves the numbers of the other GPUs as they are."""
         taken = {position for each in self._at(places) for position in each.positions}
         free = [position for position in range(len(request.names)) if position not in taken]
-        if len(free) < request.count:
+        if len(free) < request.needed:
             raise ValueError(
-                f"'{request.actor}' has {request.count} workers on a host with {len(free)} free "
+                f"'{request.actor}' has {request.needed} workers on a host with {len(free)} free "
                 "GPUs. Use more hosts or fewer workers, let workers share GPUs with gpus=[…], or "
                 "train on CPUs with gpus=[]"
             )
-        return free[-request.count :]
+        return free[-request.needed :]
 
 
 def machine() -> str:

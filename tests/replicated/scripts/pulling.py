@@ -137,15 +137,8 @@ def spawn_learner():
         return learner
     replicas, shards = map(int, KIND.split("x"))
     options = ["--set", "cluster.heartbeat_ms=1000", "--set", f"train.device={DEVICE}"]
-    gpus = range(replicas * shards) if DEVICE == "cuda" else None
     return actor.this_host().spawn_replicated(
-        "learner",
-        Learner,
-        run_dir="run",
-        replicas=replicas,
-        shards=shards,
-        gpus=gpus,
-        options=options,
+        "learner", Learner, run_dir="run", replicas=replicas, shards=shards, options=options
     )
 
 

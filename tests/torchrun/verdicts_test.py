@@ -120,12 +120,13 @@ def under_torchrun(case, plan):
 def compare(case, seed, number):
     plan = draw_plan(f"{seed}-{number // KILLS_OF_SCRIPT}")
     kill = draw_kill(f"{seed}-{number}-kill", plan)
-    print(plan, kill)
+    snapshots = random.Random(f"{seed}-{number}-snapshots").choice([[], ["--snapshots=off"]])
+    print(plan, kill, snapshots)
     has_bug = plan["events"][-1]["action"] not in HABITS
     theirs = json.loads(under_torchrun(case, json.dumps(plan)))
     assert (theirs["status"], theirs["has_met_bug"]) == (has_bug, has_bug)
 
-    words = [*TWO, "--snapshots=off", SCRIPTS / "mishaps.py", json.dumps(plan)]
+    words = [*TWO, *snapshots, SCRIPTS / "mishaps.py", json.dumps(plan)]
     run = start(case, *words, KILL=kill, PYTHONPATH=PACKAGE).wait()
     print(run.text())
     ours = outcome_in(case.folder, run.status)

@@ -75,12 +75,13 @@ def make_trainer() -> Any:
         arguments = transformers.TrainingArguments("out", **settings)
         return transformers.Trainer(model, arguments, train_dataset=rows)
 
-    import trl
+    from trl.trainer.sft_config import SFTConfig
+    from trl.trainer.sft_trainer import SFTTrainer
 
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"end": 0}, unk_token="end"))
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end")
-    sft = trl.SFTConfig("out", dataset_kwargs={"skip_prepare_dataset": True}, **settings)
-    return trl.SFTTrainer(model, sft, train_dataset=rows, processing_class=tokenizer)
+    sft = SFTConfig("out", dataset_kwargs={"skip_prepare_dataset": True}, **settings)
+    return SFTTrainer(model, sft, train_dataset=rows, processing_class=tokenizer)
 
 
 def note_step(*_: object) -> None:

@@ -111,7 +111,7 @@ class KeptFiles:
     def restore(self, aside: KeptFiles, *, is_reversible: bool = False) -> list[Path]:
         """Undoes the changes, and returns their paths. What is in the way goes to `aside`.
 
-        `is_reversible`: restoring `aside` will also take away the files that had nothing in the way.
+        `is_reversible`: restoring `aside` also takes away the files that had nothing in the way.
         """
         try:
             lock = (self.folder / "lock").open("w")

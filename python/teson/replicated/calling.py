@@ -97,6 +97,7 @@ class Callee:
         process.worker().output.is_replaying = earlier is not None
         random_state, counts = randomness.get_state(), self.state.round_counts.copy()
         name, value, error = self._run_endpoint(call, order)
+        self._cleared = None
         process.worker().output.is_replaying = False
         answer = Answer(order.key, call.outcome, value, Failure.of(error) if error else None)
         call.outcome.has_raised = error is not None
@@ -118,7 +119,6 @@ class Callee:
     def _run_endpoint(self, call: Call, order: Order) -> tuple[str, object, Exception | None]:
         """Returns the endpoint's name, and its value or the error for its caller."""
         name = "an endpoint"
-        self._cleared = None
         with ExitStack() as stack:
             try:
                 name, args, kwargs = codec.decode(memoryview(order.call))
@@ -128,7 +128,7 @@ class Callee:
             except Exception as error:
                 if not call.is_answer(error) or _is_from_optimizer(error):
                     raise
-                for parameter in self._cleared or ():
+                for parameter in self._cleared or []:
                     parameter.grad = None
                 return name, None, error
 

@@ -295,9 +295,9 @@ class Journal:
 
 def _write_at(file: int, offset: int, pieces: list[bytes]) -> None:
     written = os.pwritev(file, pieces, offset)
-    for piece in map(memoryview, pieces):
+    for piece in pieces:
         while written < len(piece):  # One write takes at most 2 GiB.
-            written += os.pwrite(file, piece[written:], offset + written)
+            written += os.pwrite(file, memoryview(piece)[written:], offset + written)
         offset += len(piece)
         written -= len(piece)
 

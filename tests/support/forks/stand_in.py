@@ -26,7 +26,7 @@ READ_AT_IMPORT = re.compile(
 
 
 def program_that_needs_torch():
-    """Returns the command's arguments if it is a script, a worker, a proc or the helper of a job."""
+    """Returns the command's arguments if it is a script, a worker, a proc or a job's helper."""
     words = getattr(sys, "orig_argv", [])[1:]
     if words[:1] == ["-u"]:
         del words[0]

@@ -437,7 +437,8 @@ def _alike_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
         array = torch.frombuffer(data, dtype=slot.dtype).view(len(results), *slot.shape)
         if slot.on_device:
             array = _to_device(array, device)
-        return list(torch.unbind_copy(array))  # Views would share memory and a version counter.
+        unbind_copy: Any = torch.unbind_copy  # Its type stub has the wrong result.
+        return list(unbind_copy(array))  # Views would share memory and a version counter.
 
     return codec.Columns([each[_LENGTH_BYTES:start] for each in results], tensors_of).decode()
 

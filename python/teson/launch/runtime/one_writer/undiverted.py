@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import struct
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Callable
 
@@ -17,6 +17,7 @@ from teson.common.file_events import Change, FileEvent
 from teson.common.kept_files import files_in
 
 from ..call_site import is_scripts_call
+from .unshared import UnsharedPaths
 
 _IN_CLOSE_WRITE = 0x8
 _EVENT = struct.Struct("iIII")  # struct inotify_event: the watch, mask, cookie and name's length
@@ -57,7 +58,7 @@ class _WrittenFiles:
 class UndivertedWrites:
     """Watches the working folder, and the folders that the script has made or written to."""
 
-    def __init__(self, unshared: Container[str], warn: Callable[[str], None]) -> None:
+    def __init__(self, unshared: UnsharedPaths, warn: Callable[[str], None]) -> None:
         self._unshared = unshared
         self._warn = warn
         self._written: _WrittenFiles | None = None  # until the first block

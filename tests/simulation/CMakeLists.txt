@@ -88,6 +88,8 @@ list(APPEND seeds 7471140)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()
+# After a rollback, a replicated actor needs fewer empty steps than before.
+add_test(NAME jobs_simulated.replicated.270104810552 COMMAND teson_simulated_jobs --replicated --seeds 1 --first 270104810552)
 # The nodes are killed before they have removed an old snapshot.
 # A host that was found faulty long ago trains again, and another host hangs.
 add_test(NAME jobs_simulated.torchrun.270104102765 COMMAND teson_simulated_jobs --torchrun --seeds 1 --first 270104102765)

@@ -34,6 +34,7 @@ class Checks {
   }
 
   std::vector<std::string> run(const ScriptedJob& script) {
+    is_actor_ = script.front().has_value();
     ScriptCalls calls = script.calls();
     const auto gives_weights = [&](std::uint64_t process) {
       return script_weights_sha256(calls, process) == end_.weights_sha256;
@@ -41,10 +42,10 @@ class Checks {
     if (std::ranges::none_of(script.first_leaders(), gives_weights) && !has_told_of_doubt())
       fault("the weights are not those of the script in one process");
     std::erase_if(calls, [](const auto& call) { return call.kind != ScriptCall::Kind::step; });
-    if (script.front() && expected_.audits_pass)
+    if (is_actor_ && expected_.audits_pass)
       std::ranges::copy(script.front()->wrong_answers(), std::back_inserter(faults_));
     // Only the records tell how many empty steps an actor has taken.
-    check_end(script.front() ? std::max(end_.step, std::ssize(calls)) : std::ssize(calls));
+    check_end(is_actor_ ? std::max(end_.step, std::ssize(calls)) : std::ssize(calls));
     if (expected_.records) check_script_records(std::move(calls));
     check_failures();
     return std::move(faults_);
@@ -62,13 +63,21 @@ class Checks {
     return !expected_.audits_pass && events && std::ranges::any_of(*events, tells);
   }
 
+  // A history that was lost may have had more empty steps than the one that replaced it.
+  template <typename Line>
+  Result<std::vector<Line>> of_last_history(Result<std::vector<Line>> lines) const {
+    if (lines && is_actor_)
+      std::erase_if(*lines, [this](const Line& line) { return line.step > end_.step; });
+    return lines;
+  }
+
   void check_end(std::int64_t steps) {
     if (end_.step != steps) fault(fmt::format("it ended after step {} of {}", end_.step, steps));
     expected_.records ? check_metrics(steps) : check_gaps_are_told();
   }
 
   void check_metrics(std::int64_t planned) {
-    const auto steps = job::read_step_records(paths_.metrics());
+    const auto steps = of_last_history(job::read_step_records(paths_.metrics()));
     if (!steps) return fault(steps.error().message);
     if (std::ssize(*steps) != planned)
       fault(fmt::format("metrics.jsonl has {} of {} steps", steps->size(), planned));
@@ -153,8 +162,8 @@ class Checks {
   }
 
   void check_script_records(ScriptCalls steps) {
-    const auto metrics = job::read_step_records(paths_.metrics());
-    const auto ledger = job::read_ledger(paths_.ledger());
+    const auto metrics = of_last_history(job::read_step_records(paths_.metrics()));
+    const auto ledger = of_last_history(job::read_ledger(paths_.ledger()));
     for (std::size_t i = 0; metrics && i < metrics->size() && i <= steps.size(); ++i) {
       if ((*metrics)[i].is_empty) steps.emplace(steps.begin() + static_cast<std::ptrdiff_t>(i));
     }
@@ -220,6 +229,7 @@ class Checks {
   const job::RunEnd& end_;
   const Expected& expected_;
   const job::RunPaths paths_;
+  bool is_actor_ = false;
   std::vector<std::string> faults_;
 };
 

@@ -12,8 +12,9 @@ pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
 TRAINER = SCRIPTS / "dealt_data.py"
 LOOP = SCRIPTS / "dealt_loop.py"
 NO_AUDITS = ["cluster.audit_cost=0"]
-# Each of two probes loads up to five batches, and the steps 1, 2, 3, 5 and 9 one more.
-CHECKED_SAMPLES = 4 * (10 + 5)
+# Two epochs and the evaluation are probed with up to five batches each, and the steps 1, 2, 3, 5
+# and 9 load one more.
+CHECKED_SAMPLES = 4 * (15 + 5)
 KILL = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=5"]}
 
 

@@ -73,6 +73,7 @@ TORCH = Dependency(
         "torch.utils.data.dataloader:_BaseDataLoaderIter": "self._num_yielded self._sampler_iter "
         "self._index_sampler=",
         "torch.utils.data._utils.fetch:_MapDatasetFetcher": "fetch=",
+        "torch.utils._pytree": "register_pytree_node SequenceKey",
     },
 )
 TORCH_SHARDED = Dependency(

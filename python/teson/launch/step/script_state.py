@@ -182,6 +182,7 @@ class ScriptState:
             if not only_encloses and not self._saved:
                 self.surroundings.watch()
                 self._value = value
+                self._dealer.before_boundary(value)
                 self._workers.boundary(self._rounds + self._broadcasts)
                 self._dealer.at_boundary()
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequenc
 from typing import Any, Protocol
 
 import torch
+from torch.utils._pytree import SequenceKey, register_pytree_node
 
 from teson.launch import Refusal
 from teson.launch.state.values import digest, map_leaves, on_host
@@ -14,6 +15,7 @@ from teson.launch.state.variables import module_variable
 from .makers import Snapshot
 
 _UNLOADED: Any = object()
+LOAD_ALL_REMEDY = "start a new run with TESON_LOAD_ALL=1"
 
 
 class Source(Protocol):
@@ -49,6 +51,7 @@ class DeferredBatch:
     settings: Snapshot | None = None  # of the data set and collator, when the batch was yielded
     is_read_ahead = False  # whether the loader has yielded it during the previous step
     is_requested = False  # whether a loader worker has been asked for it
+    is_held = False  # whether the script has got the batch, and so may have changed it
     rows: Any = None  # what a stream has yielded, in the place of indices
     fetched = _UNLOADED  # the batch in host memory, until `load` hands it out
     _value = _UNLOADED
@@ -116,12 +119,13 @@ class DeferredBatch:
             self.fetched = saved
 
     def release(self) -> None:
-        """Frees the batch. A later `load` loads it again."""
-        self._value = self.fetched = _UNLOADED
-        self.is_requested = False
+        """Frees the batch, unless the script holds it. A later `load` loads it again."""
+        if not self.is_held:
+            self._value = self.fetched = _UNLOADED
+            self.is_requested = False
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        raise Refusal("a batch that has not been loaded cannot be copied; set TESON_LOAD_ALL=1")
+        raise Refusal(f"a batch that has not been loaded cannot be copied; {LOAD_ALL_REMEDY}")
 
     @classmethod
     def __torch_function__(
@@ -151,8 +155,22 @@ def tokens_in(batch: object) -> int:
     return sum(each.numel() for each in ids if isinstance(each, torch.Tensor))
 
 
+def _held(item: Any) -> Any:
+    """Works like `loaded`, for a batch that goes to the script."""
+    if type(item) is DeferredBatch:
+        item.is_held = True
+    return loaded(item)
+
+
 class DeferredList(list[Any]):
-    """What `job.batched` yields. It loads its batches if the script reads them outside the job."""
+    """What `job.batched` yields. It loads its batches if the script reads them outside the job.
+
+    Reading leaves the entries as they are. One worker may read alone, as in `job.once`, and must
+    then hold the same load rounds as the others."""
+
+    def __new__(cls, batches: Iterable[Any] = (), on_read: object = None) -> Any:
+        """Libraries copy a container with `type(x)(values)`, which gives a plain list here."""
+        return super().__new__(cls) if on_read else list(batches)
 
     def __init__(self, batches: Iterable[DeferredBatch], on_read: Callable[[], None]) -> None:
         super().__init__(batches)
@@ -165,32 +183,52 @@ class DeferredList(list[Any]):
     def _teson_identity(self) -> object:
         return self.entries()
 
-    def _load_all(self) -> None:
-        entries = self.entries()
-        if any(type(each) is DeferredBatch for each in entries):
-            self._on_read()
-            list.__setitem__(self, slice(None), list(map(loaded, entries)))
+    def copy(self) -> list[Any]:
+        self._on_read()
+        return list(map(_held, self.entries()))
 
     def __getitem__(self, index: Any) -> Any:
         if isinstance(index, slice):
-            self._load_all()
-        return loaded(super().__getitem__(index))
+            return self.copy()[index]
+        return _held(super().__getitem__(index))
+
+    def pop(self, index: Any = -1) -> Any:
+        return _held(super().pop(index))
+
+    def remove(self, value: object) -> None:
+        del self[self.index(value)]
+
+    def sort(self, *, key: Any = None, reverse: bool = False) -> None:
+        keys = list(map(key, self)) if key else self.copy()
+        order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
+        entries = self.entries()
+        self[:] = [entries[index] for index in order]
 
     def __radd__(self, other: list[Any]) -> list[Any]:
-        return other + list(self)
+        return other + self.copy()
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return list, (list(self),)
+        return list, (self.copy(),)
 
 
-def _after_loading(name: str) -> Callable[..., Any]:
-    def method(self: DeferredList, *arguments: object, **keywords: object) -> Any:
-        self._load_all()
-        return getattr(list, name)(self, *arguments, **keywords)
+def _on_copy(name: str) -> Callable[..., Any]:
+    def method(self: DeferredList, *arguments: object) -> Any:
+        return getattr(self.copy(), name)(*map(_listed, arguments))
 
     return method
 
 
 for _name in """__iter__ __reversed__ __contains__ __add__ __mul__ __rmul__ __eq__ __ne__ __repr__
-copy count index pop remove sort""".split():
-    setattr(DeferredList, _name, _after_loading(_name))
+count index""".split():
+    setattr(DeferredList, _name, _on_copy(_name))
+
+# `tree_map` knows containers by their exact class.
+register_pytree_node(
+    DeferredList,
+    flatten_fn=lambda batches: (batches.copy(), None),
+    unflatten_fn=lambda values, _: list(values),
+    flatten_with_keys_fn=lambda batches: (
+        [(SequenceKey(index), each) for index, each in enumerate(batches)],
+        None,
+    ),
+)

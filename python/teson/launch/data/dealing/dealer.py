@@ -7,21 +7,24 @@ import os
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
 import torch
 
 from teson.launch import NamedObjects, StateDict
+from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import notes, process
-from teson.launch.state.values import as_data, digest, hash_text, is_data
+from teson.launch.state.census import listed
+from teson.launch.state.values import as_data, digest, hash_text, is_data, leaves_of
 from teson.launch.state.variables import module_variable
 
-from .batches import DeferredBatch, tokens_in
-from .passes import Plan, dealing
+from .batches import LOAD_ALL_REMEDY, DeferredBatch, DeferredList, tokens_in
+from .passes import Plan, dealing, has_fixed_order
 from .probe import Verdict
-from .streams import StreamPass
+from .streams import StreamPass, StreamReports
 
 # Returns the numbers that all workers need of a batch. They must be as many for each batch.
 Measure = Callable[[Any], Sequence[float]]
@@ -63,15 +66,17 @@ class Dealer:
         step_size: int | None,
         is_seeded: bool = False,
         others: NamedObjects | None = None,
+        epoch: int = 0,
     ) -> Iterator[Any]:
         """Iterates over `loader`, and yields DeferredBatches unless the loader cannot be dealt.
 
         `site` names the loader's use in the script. An evaluation has no `step_size`. A loader that
-        `is_seeded` seeds its batches itself. The collator may read the `others`."""
+        `is_seeded` seeds its batches itself, and comes with its `epoch`. The collator may read the
+        `others`."""
         if not self._runner.may_deal():
             yield from loader
             return
-        if obstacle := _obstacle(loader, is_training=bool(step_size)):
+        if obstacle := _obstacle(loader, step_size):
             self.explain(obstacle, of_evaluation=not step_size)
             yield from loader
             return
@@ -79,9 +84,13 @@ class Dealer:
         is_stream = isinstance(base.dataset, torch.utils.data.IterableDataset)
         has_length = not is_stream and hasattr(type(base.dataset), "__len__")
         size = len(base.dataset) if has_length else 0
+        if not is_seeded and (journal := journal_of(base)):
+            # One line of a script may read several loaders. A loop may make one in each iteration.
+            site = site, journal.iterations[::2] or journal.key
+            epoch = journal.count + sum(journal.iterations[-1:]) if step_size else 0
         plan = Plan(
             group=step_size or self._runner.workers.count,
-            decide=partial(self._decide, (site, size), not step_size),
+            decide=partial(self._decide, (site, size), epoch, not step_size),
             alone=partial(self._runner.locally, "load"),
             owned=self._owned if step_size else {},
             seeds=not is_seeded,
@@ -89,7 +98,8 @@ class Dealer:
         )
         if is_stream:
             is_worker = self._runner.workers.may_restart
-            yield from StreamPass(loader, plan, self._explain_stream) if is_worker else loader
+            reports = StreamReports(partial(self._settle_stream, site), self._warn_of_state)
+            yield from StreamPass(loader, plan, reports) if is_worker else loader
             return
         with dealing(base, plan) as held:
             batches = iter(loader)
@@ -100,13 +110,17 @@ class Dealer:
         del held
 
     def _decide(
-        self, site: object, is_evaluation: bool, name: str, probe: Callable[[], Verdict]
+        self, site: object, epoch: int, is_evaluation: bool, name: str, probe: Callable[[], Verdict]
     ) -> bool:
-        """Whether to deal a loader. The first worker to arrive decides for the whole run."""
+        """Whether to deal a loader. The first worker to arrive decides for all.
+
+        A data set may begin to use its state late, so the epochs 0, 1, 2, 4, 8 and so on are
+        probed. An obstacle holds for the rest of the run."""
+        keys = [("dealing", site, name, each) for each in range(epoch.bit_length() + 1)]
 
         def find_obstacle() -> str:
-            if os.environ.get("TESON_LOAD_ALL"):
-                return "TESON_LOAD_ALL is set"
+            if known := next(filter(None, map(self.decisions.get, keys)), _request_to_load_all()):
+                return known
             with self._runner.locally("load"):
                 verdict = probe()
             if verdict.unrepeatable:
@@ -115,11 +129,14 @@ class Dealer:
 
         if not self._runner.workers.may_restart:
             return False
-        key = "dealing", site, name
+        key = keys[-1]
         if key not in self.decisions:
             self.decisions[key] = notes.agree(key, find_obstacle)
         if obstacle := self.decisions[key]:
             self.explain(obstacle, is_evaluation)
+        elif _request_to_load_all():
+            text = f"warning: TESON_LOAD_ALL comes too late for {name}; {LOAD_ALL_REMEDY}"
+            self._say(("too late", name), text, per_session=True)
         return not obstacle
 
     def explain(self, obstacle: str, of_evaluation: bool = False) -> None:
@@ -133,7 +150,13 @@ class Dealer:
             )
             self._say(("loads all", obstacle), text, per_session=True)
 
-    def _explain_stream(self, obstacle: str) -> None:
+    def _settle_stream(self, site: object, found: str) -> str:
+        """Returns why every worker collates every batch of a stream, or "", and says so.
+
+        An obstacle holds for the rest of the run, since a collator's state may rest for a while."""
+        key = "stream", site
+        if obstacle := self.decisions.get(key) or _request_to_load_all() or found:
+            self.decisions[key] = obstacle
         workers = self._runner.workers.count
         if obstacle:
             self.explain(obstacle)
@@ -143,12 +166,23 @@ class Dealer:
                 f"With a map-style data set, {workers} workers would share the reading ({_GUIDE})"
             )
             self._say("reads all rows", text, per_session=True)
+        return obstacle
+
+    def _warn_of_state(self, names: list[str]) -> None:
+        text = (
+            f"warning: collating a batch has changed {listed(names)}, but no worker collates all "
+            "batches. If batches depend on that state, the result is not that of plain Python; "
+            f"then {LOAD_ALL_REMEDY} ({_GUIDE})"
+        )
+        if self._runner.workers.count > 1:
+            self._say("a collator with state", text, per_session=False)
 
     def _warn_of_difference(self, name: str, detail: str = "") -> None:
         text = (
             f"warning: the same samples of {name} gave two different batches{detail}. Training "
             "goes on, but a failure may change bits, and audits skip such batches. If the data set "
-            f"or the collator has state, start a new run with TESON_LOAD_ALL=1 ({_GUIDE})"
+            "or the collator has state, such as a buffer of earlier samples, the result is not "
+            f"that of plain Python even without a failure; then {LOAD_ALL_REMEDY} ({_GUIDE})"
         )
         self._say(_UNREPEATABLE, text, per_session=False)
 
@@ -176,6 +210,11 @@ class Dealer:
         if ahead := _read_ahead(self._coming):
             ahead.settings = settings
             ahead.is_read_ahead = True
+
+    def before_boundary(self, value: object) -> None:
+        """Forgets batches that are not in the loop's `value`, such as those of an evaluation."""
+        if self._coming and not self._measure and not _contains(value, self._coming[0]):
+            self._coming = []
 
     def at_boundary(self) -> None:
         """Loads the coming step's batches before the script can change their data set."""
@@ -257,6 +296,24 @@ def has_unrepeatable_data() -> bool:
     return process.current is not None and notes.path_of(_UNREPEATABLE, per_session=False).exists()
 
 
+def _request_to_load_all() -> str:
+    """Returns why no loader of this run is to be dealt, or ""."""
+    if os.environ.get("TESON_LOAD_ALL"):
+        return "TESON_LOAD_ALL is set"
+    # This is the run with which `--check` compares the others (cluster/check_script.cpp).
+    if os.environ.get("TESON_CHECK") and Path(process.worker().settings["run_dir"]).name == "plain":
+        return "it is the reference of --check"
+    return ""
+
+
+def _contains(value: object, batch: DeferredBatch) -> bool:
+    """Whether nested containers have the list of `job.batched` that has `batch`."""
+    with suppress(RecursionError):
+        lists = (each for each in leaves_of(value) if type(each) is DeferredList)
+        return any(entry is batch for each in lists for entry in each.entries())
+    return False
+
+
 def _identity(batches: list[DeferredBatch]) -> int:
     """Returns a digest of the batches' indices, which is quick for plain integers."""
     indices = list(itertools.chain.from_iterable(each.indices for each in batches))
@@ -269,7 +326,7 @@ def _read_ahead(batches: list[DeferredBatch]) -> DeferredBatch | None:
     return latest if latest and latest.position == batches[-1].position + 1 else None
 
 
-def _obstacle(loader: Any, is_training: bool) -> str:
+def _obstacle(loader: Any, step_size: int | None) -> str:
     """Returns why a loader cannot be dealt, whatever its data, or ""."""
     is_stream = isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset)
     prepared = ("DataLoaderShard", "DataLoaderDispatcher") if is_stream else ("DataLoaderShard",)
@@ -279,8 +336,14 @@ def _obstacle(loader: Any, is_training: bool) -> str:
         return f"the batches come from a {type(base).__name__}, and not from a plain DataLoader"
     if not getattr(base, "in_order", True):
         return "the loader has in_order=False"
-    if is_stream and not is_training:
+    if is_stream and not step_size:
         return "its data set is a stream"
     if is_stream:  # Accelerate's own loop would do the skipping.
         return "the loader skips its first batches" if vars(loader).get("skip_batches") else ""
-    return "the loader has batch_size=None" if base.batch_sampler is None else ""
+    if base.batch_sampler is None:
+        return "the loader has batch_size=None"
+    # The probe needs two batches, and plain Python would sample the second after the first step.
+    reads_one = step_size == 1 and base is loader and not base.num_workers
+    if reads_one and not has_fixed_order(base.batch_sampler):
+        return "a step has one batch, and the sampler may follow the training"
+    return ""

@@ -9,9 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import torch
+
 from teson.launch import NamedObjects
 from teson.launch.state.holders import is_unwatched
-from teson.launch.state.variables import Variable, is_user_object, walk
+from teson.launch.state.variables import ATOMS, Variable, is_user_object, walk
+
+from .contents import Contents, has_contents
 
 _VARIABLES_MAX = 400
 Snapshot = list[Any]  # the value of each variable at some time
@@ -56,6 +60,28 @@ def _without_unread_globals(variables: list[Variable]) -> list[Variable]:
     return [x for x in variables if id(x) not in dropped and not x.path.startswith(prefixes)]
 
 
+def _settings_of_libraries(variables: list[Variable]) -> list[Variable]:
+    """Returns the public settings of the libraries' objects among the `variables`' values.
+
+    Examples are a tokenizer's `model_max_length`, and the `size` of a transform."""
+
+    def opens(value: object) -> bool:
+        is_model = isinstance(value, torch.nn.Module) and any(True for _ in value.parameters())
+        return not (is_model or "callback_handler" in vars(value) or is_unwatched(value))
+
+    known = {(id(each.owner), each.key) for each in variables}
+    roots = [Variable(x.path, x.value) for x in variables if type(x.value) not in ATOMS]
+    roots = [each for each in roots if not has_contents(each.value)]
+    return [
+        each
+        for each in walk(roots, 2 * _VARIABLES_MAX, opens, enters_code=False)
+        if type(each.owner) is dict
+        and type(each.value) in (*ATOMS, tuple, list)
+        and not str(each.key).startswith("_")
+        and (id(each.owner), each.key) not in known
+    ]
+
+
 def iterators_in(makers: NamedObjects) -> list[str]:
     """Returns the names of the makers' iterators, whose progress can be neither seen nor undone."""
     return [
@@ -73,8 +99,15 @@ class MakerSettings:
     A script may change its collator after each step, as a curriculum does. The batch that
     Accelerate has read ahead must not see that change, on whichever worker it is loaded."""
 
-    def __init__(self, makers: NamedObjects) -> None:
-        self._variables = [each for each in _variables_of(makers) if each.owner is not None]
+    def __init__(self, makers: NamedObjects, looks_inside: bool = False) -> None:
+        """With `looks_inside`, the settings include what the script may change in place."""
+        found = _variables_of(makers)
+        self._variables: list[Variable | Contents] = [x for x in found if x.owner is not None]
+        if looks_inside:
+            self._variables += _settings_of_libraries(found)
+            # These come last, so that assigning them has the last word on a container's entries.
+            containers = {id(x.value): x for x in reversed(found) if has_contents(x.value)}
+            self._variables += (Contents(each.path, each.value) for each in containers.values())
         self._caches: set[int] = set()  # the variables that loading changes, by index
 
     def snapshot(self) -> Snapshot:
@@ -92,17 +125,19 @@ class MakerSettings:
             if (new := variable.read()) is not old and index not in self._caches
         }
 
+    def changed_by_loading(self) -> list[str]:
+        return [self._variables[index].path for index in sorted(self._caches)]
+
     @contextmanager
     def as_of(self, snapshot: Snapshot | None) -> Iterator[None]:
         """Surrounds a load, and undoes the script's changes since `snapshot` for its length."""
         present = self.snapshot()
-        before = present.copy()
         rewound = []
         for index, value in enumerate(snapshot or ()):
             if value is not present[index] and index not in self._caches:
                 self._variables[index].assign(value)
-                before[index] = value
                 rewound.append(index)
+        before = self.snapshot() if rewound else present
         try:
             yield
         finally:

@@ -20,16 +20,28 @@ from teson.launch import NamedObjects, Refusal
 from teson.launch.data.loaders import journal_of
 from teson.launch.state.values import digest
 
-from .batches import DeferredBatch
+from .batches import LOAD_ALL_REMEDY, DeferredBatch
 from .makers import MakerSettings, Snapshot, makers_of
 from .probe import Verdict, probe_loader
 from .requests import Request, Seeded, accept_requests
 
 _NOTHING = Request()
+_SAMPLER_LIBRARIES = ("torch.", "transformers.", "accelerate.")
 
 
 def _no_batch() -> None:
     """Stands for a weak reference where there is no batch."""
+
+
+def has_fixed_order(sampler: Any) -> bool:
+    """Whether a sampler may run ahead. The script's own may follow the training."""
+    sampler = getattr(sampler, "_teson_part", sampler)
+    if type(sampler) is range:
+        return True
+    if not type(sampler).__module__.startswith(_SAMPLER_LIBRARIES):
+        return False
+    inner = (getattr(sampler, name, None) for name in ("sampler", "batch_sampler"))
+    return all(has_fixed_order(each) for each in inner if each is not None)
 
 
 class Plan(NamedTuple):
@@ -58,6 +70,7 @@ class DealtPass:
         # A yielded batch refers to this pass, so the pass refers to batches only weakly.
         self.latest: Callable[[], DeferredBatch | None] = _no_batch
         self._depth = (loader.prefetch_factor or 0) * loader.num_workers
+        self._has_fixed_order = has_fixed_order(loader.batch_sampler)
         self._ahead = collections.deque[DeferredBatch]()  # sampled, but not yet yielded
         self._sampled = self._yielded = 0
         self._wanted = weakref.WeakValueDictionary[int, DeferredBatch]()  # by position
@@ -77,7 +90,9 @@ class DealtPass:
     @functools.cached_property
     def _settings(self) -> MakerSettings:
         # Loader workers have their own copies, which the script cannot change.
-        return MakerSettings({} if self._depth else self._makers | self._plan.others)
+        return MakerSettings(
+            {} if self._depth else self._makers | self._plan.others, looks_inside=True
+        )
 
     @property
     def has_dealt(self) -> bool:
@@ -99,8 +114,11 @@ class DealtPass:
                 self._wanted[batch.position] = batch
 
     def _sample_ahead(self) -> None:
-        """Runs the sampler for as many steps as can be prefetched, equally far on all workers."""
-        self._sample(self._yielded + (self._depth + 1) * self._plan.group)
+        """Runs the sampler for the loader workers' prefetching, equally far on all workers."""
+        if not self._has_fixed_order:
+            self._sample(self._yielded + self._depth)  # as far as plain Python
+        elif self._yielded % self._plan.group == 0:
+            self._sample(self._yielded + (self._depth + 1) * self._plan.group)
 
     def _request(self, batch: DeferredBatch) -> object:
         if self._plan.seeds:
@@ -113,7 +131,7 @@ class DealtPass:
     def __next__(self) -> Any:
         if not self.is_dealt:
             return next(self.fetcher)
-        if self._depth and self._yielded % self._plan.group == 0:
+        if self._depth:
             self._sample_ahead()
         if not self._ahead:
             self._sample(self._sampled + 1)
@@ -123,6 +141,8 @@ class DealtPass:
         batch.source = self
         self.latest = weakref.ref(batch)
         self._yielded += 1
+        if self._depth and not self._has_fixed_order:
+            self._sample_ahead()
         return batch
 
     def snapshot(self) -> Snapshot:
@@ -159,7 +179,8 @@ class DealtPass:
             return
         group = self._plan.group
         for first in range(self._start, self._sampled, group):
-            for index in self._owned.get(min(group, self._sampled - first), ()):
+            size = min(group, self._sampled - first) if self._has_fixed_order else group
+            for index in self._owned.get(size, ()):
                 yield first + index
 
     def expect(self, owned: dict[int, list[int]], start: int) -> None:
@@ -178,7 +199,7 @@ class DealtPass:
         if self.fetcher._sampler_iter.dealt_pass() is not self:
             raise Refusal(
                 f"a batch of {self.name} is needed after its loader's persistent workers have "
-                "begun another pass; set persistent_workers=False, or TESON_LOAD_ALL=1"
+                f"begun another pass; set persistent_workers=False, or {LOAD_ALL_REMEDY}"
             )
         try:
             value = next(self.fetcher)

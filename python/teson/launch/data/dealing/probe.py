@@ -6,7 +6,9 @@ plain Python would. It undoes all changes that this makes to the script's object
 
 from __future__ import annotations
 
+import collections
 import copy
+import types
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -30,6 +32,7 @@ from .makers import iterators_in, makers_of
 from .requests import Request, answer
 
 _FAR_AHEAD = 1_000_003  # The probe adds this to a counter, to pass thresholds such as a warm-up.
+_NUMBERS = (int, float)
 _Digests = dict[str, int]  # of a batch, by the name of each part
 
 
@@ -68,6 +71,7 @@ class _Trial:
         self.census = _HostCensus(lambda: makers)
         self.census.update(is_thorough=False)
         self._undo: list[Values] = []
+        self.overwritten: Values = {}  # the values that the latest changes have replaced
 
     def load(self, request: object) -> tuple[_Digests, Values]:
         """Returns the digests of a batch, and the changes that loading it has made."""
@@ -79,7 +83,8 @@ class _Trial:
             own = set().union(*map(self.census.inside, self._makers.values()))
             changed = [each for each in changed if each in own]
         changes = differences_in(changed)
-        self._undo.append(recorded_at(changes))
+        self.overwritten = recorded_at(changes)
+        self._undo.append(self.overwritten)
         self.census.accept(changed)
         return changes
 
@@ -137,20 +142,33 @@ def _compare(
         alone, _ = trial.load(second)
         has_state = not are_equal(before, pipeline.state())
         trial.undo()
-        trial.load(first)  # This also sets up what is made on first use.
+        _, at_first = trial.load(first)  # This also sets up what is made on first use.
+        # A running maximum may change with the first batch, and not with the second.
+        numbers = {
+            place: new
+            for place, new in at_first.items()
+            if type(new) in _NUMBERS
+            and type(trial.overwritten[place]) in _NUMBERS
+            and _is_makers(place[0], makers)
+        }
         in_order, changes = trial.load(second)
-        names = _names(changes)
-        if history := _history(changes, trial.census.inside([*makers.values()][-1])):
+        names = _names(numbers | changes)
+        if history := _history(at_first, changes, trial.census, makers):
             return _depends_on(history), alone
         if has_state:
             return _depends_on(names), alone
 
-        assign_all({place: new + _FAR_AHEAD for place, new in changes.items() if type(new) is int})
+        numbers |= {
+            place: new for place, new in changes.items() if type(new) is int or place in numbers
+        }
+        assign_all({x: new + _FAR_AHEAD for x, new in numbers.items() if type(new) in _NUMBERS})
         later: _Digests = {}
         try:
-            later, _ = trial.load(second)
+            later, at_reload = trial.load(second)
         except Exception:  # The counter may be an index.
             return _depends_on(names), alone
+        if buffers := _buffers(at_reload, makers):
+            return _depends_on(buffers), alone
         if alone == in_order == later:
             return Verdict(), alone
 
@@ -171,13 +189,46 @@ def _names(changes: Values) -> list[str]:
     return [holder.name(key if holder.has_attributes else WHOLE) for holder, key in changes]
 
 
-def _history(changes: Values, of_collator: set[Holder]) -> list[str]:
-    """Names the changes that may affect a later batch, even if they have not affected this one."""
-    return [
-        holder.name()
-        for holder, _ in changes
+def _is_makers(holder: Holder, makers: NamedObjects) -> bool:
+    """Whether an object is the script's or a maker's own, and not within a library's helper."""
+    owner = holder.owner().value
+    is_maker = any(owner is each for each in makers.values())
+    is_data_set = issubclass(type(owner), torch.utils.data.Dataset)
+    return is_maker or is_data_set or type(owner) is types.CellType or holder.is_scripts_own()
+
+
+def _history(
+    at_first: Values, at_second: Values, census: Census, makers: NamedObjects
+) -> list[str]:
+    """Names the changes that may affect a later batch, even if they have not affected this one.
+
+    A data set may fill a cache: a dict, or a list whose length stays."""
+    objects = list(makers.values())
+    of_collator = census.inside(objects[-1])
+    only_of_collator = of_collator - census.inside(objects[0])
+    found = [
+        holder
+        for holder, _ in at_second
         if type(holder) is RandomGenerator or (type(holder) is Elements and holder in of_collator)
     ]
+    for holder, key in at_first | at_second:
+        has_grown = type(holder) is Elements and key == WHOLE
+        is_collators = not holder.has_attributes and holder in only_of_collator
+        if (has_grown or is_collators) and _is_makers(holder, makers):
+            found.append(holder)
+    return [each.name() for each in found]
+
+
+def _buffers(at_reload: Values, makers: NamedObjects) -> list[str]:
+    """Names the containers that a second load of one batch has changed, as no cache would."""
+    buffers = {
+        (holder, key): new
+        for (holder, key), new in at_reload.items()
+        if type(new) not in _NUMBERS
+        and (type(new) in (list, collections.deque) or not holder.has_attributes)
+        and _is_makers(holder, makers)
+    }
+    return _names(buffers)
 
 
 class _Probe(Request):

@@ -7,20 +7,20 @@ result. It collates all batches of a pass's first step, and tests meanwhile whet
 from __future__ import annotations
 
 import copy
-import os
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from teson.launch import Refusal
 from teson.launch.data.pipeline import are_equal
 from teson.launch.runtime import randomness
+from teson.launch.state.census import listed
 from teson.launch.state.values import stamp
 from teson.launch.state.variables import module_variable
 
-from .batches import DeferredBatch
+from .batches import LOAD_ALL_REMEDY, DeferredBatch
 from .makers import MakerSettings, Snapshot, makers_of
 from .passes import Plan
 from .probe import probe
@@ -52,31 +52,39 @@ class StreamCollator:
         return _reading.pop().collate(rows) if _reading else self._teson_part(rows)
 
 
+class StreamReports(NamedTuple):
+    """How a StreamPass tells what it has found."""
+
+    # Takes the reason why every worker must collate every batch, or "". Returns the reason that
+    # holds, which may be that of an earlier pass.
+    settle: Callable[[str], str]
+    warn_of_state: Callable[[list[str]], None]  # takes the variables that collating has changed
+
+
 class StreamPass:
     """Yields a DeferredBatch for each batch of a loader, which Accelerate may have prepared."""
 
-    def __init__(self, loader: Any, plan: Plan, explain: Callable[[str], None]) -> None:
-        """`explain` takes the reason why every worker collates every batch, or "" if none does."""
+    def __init__(self, loader: Any, plan: Plan, reports: StreamReports) -> None:
         self._loader = loader
         self._base = getattr(loader, "base_dataloader", loader)
         self._plan = plan
-        self._explain = explain
+        self._reports = reports
         self._collate = self._base.collate_fn
         self.name = type(self._base.dataset).__name__
         self.latest: Callable[[], DeferredBatch | None] = lambda: None
         makers = makers_of((), self._collate) | plan.others
-        self._settings = MakerSettings({} if self._base.num_workers else makers)
+        self._settings = MakerSettings({} if self._base.num_workers else makers, looks_inside=True)
         self._count = 0  # the batches so far
         self._is_lazy = False
         # The following fields serve the test in the first step.
-        self._obstacle = "TESON_LOAD_ALL is set" if os.environ.get("TESON_LOAD_ALL") else ""
+        self._obstacle = ""
         self._copies: list[Any] = []
         self._first: _Rows | None = None
 
     def __iter__(self) -> Iterator[DeferredBatch]:
         loader = self._loader
         if self._base.num_workers:
-            self._explain("the loader's workers read and collate a stream")
+            self._reports.settle("the loader's workers read and collate a stream")
         if loader is self._base:
             yield from self._batches()
             return
@@ -135,9 +143,19 @@ class StreamPass:
         is_last = (self._count + (self._loader is self._base)) % group == 0
         if self._is_lazy and not is_last:
             return _Rows(rows)
+        if self._is_lazy:
+            return self._collate_stateless(rows)
         if self._obstacle or self._count >= max(group, _PROBED_BATCHES):
             return self._collate(rows)
         return self._collate_in_test(rows)
+
+    def _collate_stateless(self, rows: list[Any], settings: Snapshot | None = None) -> Any:
+        """Collates after the test, and warns if the collator has state after all."""
+        with self._settings.as_of(settings):
+            batch = self._collate(rows)
+        if changed := self._settings.changed_by_loading():
+            self._reports.warn_of_state(changed)
+        return batch
 
     def _collate_in_test(self, rows: list[Any]) -> Any:
         if len(self._copies) < _PROBED_BATCHES:
@@ -146,7 +164,11 @@ class StreamPass:
             except Exception:
                 self._obstacle = "a stream's rows cannot be copied for a test of the collator"
         before = randomness.get_state()
-        batch = self._collate(rows)
+        with self._settings.as_of(None):
+            batch = self._collate(rows)
+        # The probe would miss a vocabulary or a running maximum, which has seen its rows by then.
+        if changed := self._settings.changed_by_loading():
+            self._obstacle = f"loading a batch changes {listed(changed)}"
         if not are_equal(before, randomness.get_state()):
             self._obstacle = "the collator of a stream draws random numbers"
         self._first = self._first or _Rows(rows)
@@ -162,8 +184,8 @@ class StreamPass:
             with self._plan.alone():
                 verdict, _ = probe(load, (), self._collate, *self._copies)
             self._obstacle = verdict.state
-            self._is_lazy = not verdict.state
-        self._explain(self._obstacle)
+        self._obstacle = self._reports.settle(self._obstacle)
+        self._is_lazy = not self._obstacle
         self._copies = []
         self._first = None
 
@@ -180,11 +202,10 @@ class StreamPass:
         if not rows.are_intact():
             raise Refusal(
                 f"{self.name} has overwritten a row that it yielded earlier in the step; yield "
-                "copies, or set TESON_LOAD_ALL=1"
+                f"copies, or {LOAD_ALL_REMEDY}"
             )
-        with self._plan.alone(), self._settings.as_of(batch.settings):
-            with randomness.seeded(torch.initial_seed(), rows.stamp):
-                return self._finish(self._collate(rows.rows))
+        with self._plan.alone(), randomness.seeded(torch.initial_seed(), rows.stamp):
+            return self._finish(self._collate_stateless(rows.rows, batch.settings))
 
     def snapshot(self) -> Snapshot:
         return self._settings.snapshot()

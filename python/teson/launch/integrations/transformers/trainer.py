@@ -105,6 +105,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
                 step_size=self.args.gradient_accumulation_steps,
                 is_seeded=True,
                 others={"state": self.state},
+                epoch=epoch,
             )
             loader = deal_batches(loader, read)
         super()._run_epoch(**{**arguments, "train_dataloader": loader})

@@ -1,0 +1,69 @@
+"""Data with state, and scripts that handle their batches, keep the result of plain `python`."""
+
+import json
+import re
+
+import pytest
+from launching import SCRIPTS, WAITING, assert_close, launch, plain, sha_of
+
+pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
+SCRIPT = SCRIPTS / "dealt_state.py"
+TWO = {"replicas": 2, "sets": WAITING}
+
+
+def result_in(text):
+    return json.loads(re.search("RESULT (.*)", text)[1])
+
+
+def assert_like_plain_python(case, run, command):
+    assert_close(result_in(run.text()), result_in(plain(case, [*command, "plain"])))
+    assert "teson: warning" not in run.text(), run.text()
+
+
+def test_state_that_the_first_batches_do_not_show_is_found(case):
+    kinds = "stream_vocabulary stream_longest longest mosaic mixup late_mosaic".split()
+    command = [SCRIPT, *kinds]
+    run = launch(case, "run", command, **TWO)
+    assert_like_plain_python(case, run, command)
+    for name in ("Collator.vocabulary", "Collator.longest", "Rows.buffer", "Rows.slots"):
+        assert f"since loading a batch changes `{name}" in run.text(), run.text()
+
+
+def test_state_that_a_streams_first_step_does_not_show_gets_a_warning(case):
+    run = launch(case, "run", [SCRIPT, "stream_late_longest"], **TWO)
+    assert "warning: collating a batch has changed `Collator.longest`" in run.text(), run.text()
+
+
+def test_a_script_may_steer_its_sampler_and_handle_its_batches(case):
+    command = [SCRIPT, "curriculum", "rebuilt", "leader_reads"]
+    run = launch(case, "run", command, **TWO)
+    assert_like_plain_python(case, run, command)
+    (notice,) = re.findall("every worker loads .*", run.text())
+    assert "the script reads the batches" in notice
+
+
+@pytest.mark.parametrize("kind", ["in_place", "evaluated"])
+def test_dealt_data_resumes_and_survives_a_kill(case, kind):
+    command = [SCRIPT, kind]
+    launch(case, "run", command, options=["--steps=2"], **TWO)
+    run = launch(case, "run", command, inject=["kill:replica=0,step=4"], **TWO)
+    sha_of(run)
+    assert_like_plain_python(case, run, command)
+    assert len(run.summary()["failures"]) == 1 and "every worker loads" not in run.text()
+
+
+def test_a_resume_says_that_loading_all_takes_a_new_run(case):
+    command = [SCRIPT, "ordinary"]
+    launch(case, "run", command, options=["--steps=2"])
+    run = launch(case, "run", command, env={"TESON_LOAD_ALL": "1"})
+    assert "TESON_LOAD_ALL comes too late for Rows; start a new run" in run.text(), run.text()
+    assert_close(result_in(run.text()), result_in(plain(case, [*command, "plain"])))
+
+
+def test_a_check_compares_dealing_with_loading_all(case):
+    """A cache that feeds later batches looks like any other cache, so only a run can tell."""
+    options = ["--check", "--steps=4"]
+    run = launch(case, "run", [SCRIPT, "pooled"], status=2, options=options, replicas=2)
+    assert "check failed: before any restart" in run.text(), run.text()
+    decisions = (each.read_text() for each in case.folder.glob("run.check-*/plain/notes/*.json"))
+    assert '"it is the reference of --check"' in decisions

@@ -206,7 +206,7 @@ def _history(
     objects = list(makers.values())
     of_collator = census.inside(objects[-1])
     only_of_collator = of_collator - census.inside(objects[0])
-    found = [
+    found: list[Holder] = [
         holder
         for holder, _ in at_second
         if type(holder) is RandomGenerator or (type(holder) is Elements and holder in of_collator)

@@ -156,7 +156,7 @@ def test_teson_train_leaves_a_host_that_has_broken(case):
 
 
 ACTORS = """
-import os, pathlib, signal, socket
+import os, pathlib, queue, signal, socket
 import teson.actor
 from teson.actor import Actor, SupervisionError, cluster_hosts, endpoint
 
@@ -170,12 +170,14 @@ class Rank(Actor):
             pathlib.Path(f"broken-{host}").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-teson.actor.unhandled_fault_hook = lambda failure: None
+failures = queue.SimpleQueue()
+teson.actor.unhandled_fault_hook = failures.put
 for attempt in range(2):
     procs = cluster_hosts().spawn_procs()
     try:
         procs.spawn("rank", Rank).work.call_one(attempt).get()
     except SupervisionError:
+        failures.get()  # A proc that is stopped before its death is reported does not count.
         procs.stop().get()
 """
 

@@ -13,6 +13,7 @@ from harness import HANG_SECONDS, wait_until
 from learners import (
     BadSample,
     Learner,
+    Prompts,
     Sample,
     batches,
     checkpoints,
@@ -173,6 +174,17 @@ def test_attributes_survive_two_resumes_and_leave_secrets_out(case, spawn):
     assert b"priority" in stored and b"the-first-secret-key" not in stored
     os.environ["TEST_API_KEY"] = "the-second-secret-key"
     assert call(spawn(Learner).extras) == ({3: [0.5]}, "defaultdict", 7, "the-second-secret-key")
+
+
+def test_loaders_go_on_in_any_epoch(case, spawn):
+    plain = Prompts()
+    expected = [plain.take() for _ in range(20)]
+    found = []
+    for _ in range(5):
+        prompts = spawn(Prompts)
+        found += [call(prompts.take) for _ in range(4)]
+        prompts.stop().get()
+    assert found == expected
 
 
 def test_the_replay_after_a_failed_audit_repairs_the_weights(case, spawn, faults):

@@ -195,6 +195,27 @@ class Learner(Actor):
         return random.random(), torch.rand(1).item(), self.job.map(lambda _: random.random(), [0])
 
 
+class Prompts(Actor):
+    """Reads three loaders, whose iterators a call replaces after each epoch."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        generator = torch.Generator().manual_seed(2)
+        orders = {"shuffle": True, "generator": generator}, {"shuffle": True}, {}
+        self.loaders = [torch.utils.data.DataLoader(range(6), **each) for each in orders]
+        self.first = iter(self.loaders[0])
+        self.others = [iter(each) for each in self.loaders[1:]]
+
+    @endpoint
+    def take(self):
+        try:
+            return [int(next(each)) for each in (self.first, *self.others)]
+        except StopIteration:
+            self.first = iter(self.loaders[0])
+            self.others[:] = [iter(each) for each in self.loaders[1:]]
+            return self.take()
+
+
 def hash_of(weights):
     return hashlib.sha256(b"".join(each.numpy().tobytes() for each in weights.values())).hexdigest()
 

@@ -6,6 +6,7 @@ import collections
 from collections.abc import Mapping
 
 from teson.launch import StateDict
+from teson.launch.data.tape import TapedIterator
 from teson.launch.state import secrets
 from teson.launch.state.attributes import attributes_of, load_attributes
 from teson.launch.state.holders import Change
@@ -50,7 +51,8 @@ class ActorState(UncomparedState):
         runner.script.surroundings.save_any_size()
 
     def _note_original(self, value: object) -> bool:
-        if not is_data(value):
+        # A reference to a loader's pass would keep that pass open, and a restart would reopen it.
+        if not is_data(value) and not issubclass(type(value), TapedIterator):
             self._originals[id(value)] = value
         return False
 

@@ -35,7 +35,8 @@ void SmallFront::take(const Answer& answer) {
   if (answer.number > answered_ ||
       answer.weights_sha256 != script_weights_sha256(made, *first_value_))
     wrong_answers_.push_back(fmt::format("call {} has a wrong answer", answer.number));
-  if (answer.number != answered_ || ++answered_ == calls_.size()) return;
+  if (answer.number != answered_) return;
+  if (++answered_ == calls_.size()) return;
   const ScriptCall::Kind next = calls_[answered_].kind;
   const bool idles = next == ScriptCall::Kind::boundary && random_.below(4) == 0;
   next_call_at_ = now() + (next == ScriptCall::Kind::pause ? long_idling : Duration()) +

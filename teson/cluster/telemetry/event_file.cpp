@@ -71,8 +71,9 @@ std::string event_at(std::int64_t wall_ns) {
   std::string event;
   put_key(event, 1, fixed64);
   // In two parts: as one number, nanoseconds are more than a double holds.
-  put_number(event, static_cast<double>(wall_ns / 1'000'000'000) +
-                        static_cast<double>(wall_ns % 1'000'000'000) / 1e9);
+  const std::int64_t seconds = wall_ns / 1'000'000'000;
+  put_number(event,
+             static_cast<double>(seconds) + static_cast<double>(wall_ns % 1'000'000'000) / 1e9);
   return event;
 }
 

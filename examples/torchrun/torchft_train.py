@@ -48,6 +48,7 @@ manager = torchft.Manager(
     replica_id=str(group),
     use_async_quorum=False,  # DiLoCo requires this.
 )
+saved: dict[str, Any] = {}
 if os.path.exists("state.pt"):  # All groups may have failed, or have been stopped.
     saved = torch.load("state.pt", map_location="cpu")
     load_state_dict(saved["user"])
@@ -56,10 +57,15 @@ if os.path.exists("state.pt"):  # All groups may have failed, or have been stopp
         each.load_state_dict(state)
 
 
+def global_weights() -> list[dict[str, torch.Tensor]]:
+    """Returns the weights of each DiLoCo fragment at its last synchronization."""
+    return [each.original_parameters for each in getattr(algorithm, "_fragments", [])]
+
+
 def save() -> None:
     outer_states = [each.state_dict() for each in outer]
     state = {"user": state_dict(), "manager": manager.state_dict(), "outer": outer_states}
-    torch.save(state, "state.new")
+    torch.save(state | {"global": global_weights()}, "state.new")
     os.replace("state.new", "state.pt")
 
 
@@ -74,6 +80,10 @@ elif options.algorithm == "local_sgd":
     algorithm = LocalSGD(manager, net, adamw, sync_every=20)
 else:
     algorithm = DiLoCo(manager, fragments, adamw, outer, sync_every=20)
+    # torchft does not heal a group whose checkpoint has the same step as the live groups.
+    for weights, state in zip(global_weights(), saved.get("global", [])):
+        for name, weight in weights.items():
+            weight.copy_(state[name])
 
 torch.seed()  # Each group draws its own data.
 with algorithm:

@@ -192,6 +192,30 @@ def test_the_example_loses_one_group_and_is_repeated_without_a_false_alarm(case,
     assert "differ" not in run.text() + again.text()
 
 
+@pytest.mark.usefixtures("torchft")
+def test_the_example_rejoins_from_a_checkpoint_of_the_present_step(case):
+    """torchft does not heal this group, so the checkpoint must have all of DiLoCo's state."""
+    strike = """
+        if step == 40 and not os.path.exists("restarted"):
+            while not os.path.exists("state.pt") or torch.load("state.pt")["manager"]["step"] < 40:
+                time.sleep(0.1)
+            if group == 1:
+                os.kill(os.getpid(), 9)
+            while not os.path.exists("restarted"):
+                time.sleep(0.1)
+"""
+    text = EXAMPLE.read_text().replace("import os\n", "import os, time\n")
+    text = text.replace("\nmanager.shutdown()", strike + "manager.shutdown()")
+    text = text.replace("min_replica_size=1", "min_replica_size=2")
+    mark = 'if os.path.exists("state.pt"): open("restarted", "w").close()\n'
+    text = text.replace("torch.seed()", mark + "torch.seed()")
+    (case.folder / "train.py").write_text(text)
+    words = ["train.py", "--commits=60", "--algorithm=diloco", "--fragments=2"]
+    run = expect(start(case, "--replicas=2", *words), 0)
+    assert [event["replica"] for event in events(run, "failure")] == [1]
+    assert "differ" not in run.text()
+
+
 def test_groups_leave_bad_hosts_and_a_missing_one_is_not_awaited(case):
     with Cluster(4, case.folder) as cluster:
         run = on_cluster(case, cluster, *GROUPS)

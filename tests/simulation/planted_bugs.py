@@ -138,9 +138,9 @@ REPLICATED_BUGS = {
     "replicated: a follower does not count an empty step": [
         ("teson/train/script/catch_up.cpp", "if (round.kind == Round::Kind::empty_step)", "if (false)")],
     # These two are in the simulated actor, and show that its caller notices.
-    "replicated: a call is lost, since a resumed worker goes on with the next one": [
+    "replicated: a call is lost, since a resumed worker goes on after the next update": [
         ("tests/simulation/small_script.cpp", "if (host_.front != nullptr) return serve_calls();",
-         "if (host_.front != nullptr) { state_.call += !saved.empty() && state_.call < calls_.size(); return serve_calls(); }")],
+         "if (host_.front != nullptr) { while (!saved.empty() && state_.call < calls_.size() && calls_[state_.call++].kind != Kind::step) {} return serve_calls(); }")],
     "replicated: a call is doubled, since a resumed worker asks for the last one again": [
         ("tests/simulation/small_script.cpp", "if (host_.front != nullptr) return serve_calls();",
          "if (host_.front != nullptr) { state_.call -= state_.call > 1; return serve_calls(); }")],
@@ -189,7 +189,7 @@ def changed_texts(changes):
 def link_with(build, texts, target):
     commands = {entry["file"]: entry["command"] for entry in compile_commands(build)}
     link = run(f"ninja -t commands -s bin/{PROGRAM}", build).stdout.strip()
-    # What an object defines goes before the same definition in a library.
+    # The linker takes the first definition, so the changed objects go before all others.
     objects = []
     for source, text in texts.items():
         changed = target / pathlib.Path(source).name
@@ -199,7 +199,8 @@ def link_with(build, texts, target):
         made = run(re.sub(r" -o \S+ -c \S+", f" -O0 -w -o {changed}.o -c {changed}", command), build)
         if made.returncode:
             sys.exit(f"{source}: {made.stdout}{made.stderr}")
-    made = run(link.replace(f"-o bin/{PROGRAM}", f"-Wl,--allow-multiple-definition {' '.join(objects)} -o {target}/{PROGRAM}"), build)
+    link = re.sub(r" (?=\S+\.o )", f" -Wl,--allow-multiple-definition {' '.join(objects)} ", link, count=1)
+    made = run(link.replace(f"-o bin/{PROGRAM}", f"-o {target}/{PROGRAM}"), build)
     if made.returncode:
         sys.exit(f"{made.stdout}{made.stderr}")
 

@@ -53,15 +53,15 @@ def endpoint(
     *,
     explicit_response_port: bool = False,
     instrument: bool = True,
-    read_only: bool = False,
     **others: Any,
 ) -> Any:
     """Lets other actors call this method. The actor's next message waits, even for an async method.
 
     With `explicit_response_port`, the method's first argument is a Port, through which any actor
     may send the reply later. `instrument` is accepted for Monarch's programs, and ignored.
-    A replicated actor does not journal a `read_only` endpoint's calls, and undoes their changes.
+    With `read_only=True`, a replicated actor does not journal the calls, and undoes their changes.
     """
+    read_only = others.pop("read_only", False)
     if others:
         raise TypeError(missing("@endpoint", min(others)))
     if method is None:

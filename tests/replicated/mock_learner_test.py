@@ -18,7 +18,8 @@ def test_the_learner_takes_the_last_gpus_and_other_procs_get_the_rest(case, wher
             "TESON_SSH": str(cluster.ssh),
         }
         variables["CUDA_VISIBLE_DEVICES"] = "2,3,5,7"  # as in a SLURM job on a shared node
-        options = "--hosts=n1", "--interface=line"
+        # Admission expects the bandwidth of an H100, which a mock GPU lacks.
+        options = "--hosts=n1", "--interface=line", "--health=ignore"
         program = Program(case, *options, prefix=cluster.on("login"), env=variables)
         program.do(f"host = program.generator_hosts = {where}")
 

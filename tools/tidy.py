@@ -81,16 +81,27 @@ def header_filter(path, wanted):
     return f"--header-filter=^({'|'.join(names)})$"
 
 
+def is_test(path):
+    return path.stem.endswith(TESTS) or path.parent.name == "testing"
+
+
+def groups_of_sources(build):
+    """The sources of each unity build, with its tests apart from the others, because other checks apply to them."""
+    for unit in json.loads((build / "compile_commands.json").read_text()):
+        if "/Unity/" in unit["file"]:
+            sources = {pathlib.Path(name) for name in INCLUDE.findall(pathlib.Path(unit["file"]).read_text())}
+            yield {path for path in sources if is_test(path)}
+            yield {path for path in sources if not is_test(path)}
+
+
 def join_units(build, state, wanted, entries):
     """Returns the files that check all wanted ones, and adds their commands to `entries`. Most time goes into libraries' headers, so
     sources of one unity build are checked together, and a header only through a source that includes it."""
     sources = {path for path in wanted if path.suffix == ".cpp"}
     files = sources | wanted.difference(*(contents_hash(path) for path in sources))
     by_file = {entry["file"]: entry for entry in entries}
-    for unit in json.loads((build / "compile_commands.json").read_text()):
-        if "/Unity/" not in unit["file"]:
-            continue
-        members = sorted(files & {pathlib.Path(name) for name in INCLUDE.findall(pathlib.Path(unit["file"]).read_text())})
+    for group in groups_of_sources(build):
+        members = sorted(files & group)
         if len(members) < 2:
             continue
         # By this name, clang's analyzer knows to look into the included sources.
@@ -104,7 +115,7 @@ def join_units(build, state, wanted, entries):
 
 def run_one(tidy, database, path, options):
     command = [tidy, "-p", str(database), "--quiet", "--warnings-as-errors=*", *options, str(path)]
-    if path.stem.endswith(TESTS) or path.parent.name == "testing":
+    if is_test(path):
         command.insert(1, "--checks=" + ",".join(NOT_FOR_TESTS))
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.returncode, done.stdout + ("" if done.returncode == 0 else done.stderr)

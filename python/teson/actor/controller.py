@@ -45,10 +45,12 @@ class Controller(Actor):
         self._releases: dict[frozenset[Place], Callable[[], None]] = {}
         # The rest is for replicated actors.
         self._gpus = gpus.Reservations()
-        self._listed_gpus: dict[int, list[str] | None] = {}  # by proc
+        # For each proc, the names of the GPUs that its `env` has listed, if any.
+        self._listed_gpus: dict[int, list[str] | None] = {}
         self._pool_options = {"": options}
         self._borrowed: set[Place] = set()
-        self._runs: dict[Address, tuple[str, int]] = {}  # by owner: the name and the relayed output
+        # For the owner of each adopted run, the run's name and the number of its relayed output.
+        self._runs: dict[Address, tuple[str, int]] = {}
 
     @endpoint
     def address(self) -> str:
@@ -203,7 +205,8 @@ class Controller(Actor):
         place = self._places_of(hosts)[0]
         if place == _OWN_PLACE:
             return self._options | {"container": ""}
-        return self._pool_options[place[0]] | {"variables": {}}  # A job's may be secret.
+        # A job's environment variables may hold secrets, so they are left out.
+        return self._pool_options[place[0]] | {"variables": {}}
 
     @endpoint
     def borrow_spare(self, hosts: HostMesh) -> HostMesh | None:

@@ -207,7 +207,7 @@ class HostMesh(Mesh):
         `journal_bytes_max` limits the disk space of the calls that are kept for a replay.
         """
         services.check_program(self._program, self)
-        # That package is built on this one, and an ordinary program never needs it.
+        # teson.replicated imports this package, and most programs never need it.
         front = importlib.import_module("teson.replicated.front")
         settings = front.Settings(
             name, self, os.fspath(run_dir), replicas, shards, gpus, options, journal_bytes_max

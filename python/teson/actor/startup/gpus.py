@@ -24,19 +24,23 @@ _LIST_VARIABLES = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 
 
 class Request(NamedTuple):
+    """The GPUs that a replicated actor asks for."""
+
     actor: str
-    names: list[str]  # of all GPUs of its first host
+    names: list[str]  # the names of all GPUs of the actor's first host
     machines: list[str]
-    needed: int  # GPUs on each machine
+    needed: int  # the number of GPUs on each machine
     chosen: list[int] | None  # the positions that the user has given
 
 
 class Reservation(NamedTuple):
+    """The GPUs that a replicated actor has got: the same `positions` on each of its hosts."""
+
     actor: str
     names: list[str]
     machines: list[str]
     positions: list[int]
-    is_chosen: bool  # Then the user may also give these GPUs to procs.
+    is_chosen: bool  # whether the user has chosen these GPUs, and so may also give them to procs
 
     def check(self, who: str, names: Sequence[str]) -> None:
         """Raises ValueError if `who` would share a GPU that the user has not chosen to share."""
@@ -106,7 +110,7 @@ class Reservations:
         return [each for own, each in self._by_owner.values() if own & places]
 
     def _last_free(self, places: set[Place], request: Request) -> list[int]:
-        """Taking the last GPUs leaves the numbers of the other GPUs as they are."""
+        """Returns the last free positions, so that the other GPUs keep their numbers."""
         taken = {position for each in self._at(places) for position in each.positions}
         free = [position for position in range(len(request.names)) if position not in taken]
         if len(free) < request.needed:
@@ -119,7 +123,10 @@ class Reservations:
 
 
 def machine() -> str:
-    """Is equal in processes that share GPUs. Workers also claim GPUs by network namespace."""
+    """Returns an ID that is equal in all processes that share GPUs.
+
+    The ID includes the network namespace, since workers claim their GPUs within that namespace.
+    """
     boot = pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot} {os.readlink('/proc/self/ns/net')}"
 
@@ -148,7 +155,7 @@ def show_only(env: MutableMapping[str, str], count: int, positions: Sequence[int
 
 
 def hide_reserved() -> None:
-    """Runs in a new proc, before any of the user's code."""
+    """Hides the reserved GPUs from this new proc, before any of the user's code runs."""
     given, has_own_list = json.loads(os.environ.pop(_RESERVED_VARIABLE, "[[], false]"))
     everywhere = [(Reservation(*fields), is_here) for fields, is_here in given]
     # One machine can be both the program's host and a host of a pool.
@@ -169,7 +176,10 @@ def hide_reserved() -> None:
 
 
 def _refuse_later_lists(reservations: list[Reservation]) -> None:
-    """Many actors set CUDA_VISIBLE_DEVICES in their constructor, or in `bootstrap`."""
+    """Makes it an error to list a reserved GPU in CUDA_VISIBLE_DEVICES from now on.
+
+    Many actors set that variable in their constructor, or in `bootstrap`.
+    """
 
     def check(event: str, arguments: tuple[Any, ...]) -> None:
         if event == "os.putenv":

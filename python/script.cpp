@@ -63,7 +63,7 @@ struct PythonScript final : train::Script, train::LaneMemory {
     return std::exchange(answer(), {});
   }
   Result<train::StepMetrics> take_gradient(const float* sum, const train::Values& all) override {
-    values = all;
+    values = train::share(all);
     train::StepMetrics metrics;
     calls->take_gradient(sum, &metrics);
     return metrics;
@@ -124,7 +124,8 @@ struct PythonScript final : train::Script, train::LaneMemory {
   train::SavedState saved;
   Allocate allocate;
   Pieces lent;
-  train::Values values;
+  train::SharedValues values;
+  train::SharedValues polled;  ///< Python reads these in place, until the next poll.
   std::string note;
 };
 
@@ -223,18 +224,23 @@ TESON_EXPORT void teson_script_read(std::size_t part, std::uint64_t offset, std:
 /// teson_script_value then has the values.
 TESON_EXPORT void teson_script_round(const TesonRound* round) {
   auto& self = script();
+  const auto kind = static_cast<train::Round::Kind>(round->kind);
+  const bool is_poll = kind == train::Round::Kind::poll;
+  self.values.reset();
+  if (is_poll) self.polled.reset();
   self.values = self.or_exit([&] {
-    return self.rank.rounds().run({static_cast<train::Round::Kind>(round->kind),
+    return self.rank.rounds().run({kind,
                                    round->claims,
                                    {round->items, round->items + round->item_count},
                                    round->elements,
                                    round->steps_planned,
                                    round->is_last});
   });
+  if (is_poll) self.polled = self.values;
 }
 
 TESON_EXPORT const char* teson_script_value(std::size_t index, std::size_t* bytes) {
-  const std::string& value = script().values.at(index);
+  const std::string& value = script().values->at(index);
   *bytes = value.size();
   return value.data();
 }

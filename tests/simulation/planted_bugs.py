@@ -104,7 +104,7 @@ SCRIPT_BUGS = {
     "a follower gets the snapshot that is meant for another": [
         ("teson/train/script/feed.cpp", "!std::exchange(reader.needs_snapshot, false)", "false")],
     "the log leaves out rounds without a gradient": [
-        ("teson/train/script/rounds.cpp", "if (!stopped_) TESON_TRY_VOID(catch_up_.log(values));", "")],
+        ("teson/train/script/rounds.cpp", "if (!stopped_) TESON_TRY_VOID(catch_up_.log(*values));", "")],
     "the log is lost with its epoch": [
         ("teson/train/script/feed.cpp", "  readers_.clear();", "  readers_.clear(); is_open_ = false;")],
     "a follower goes on with another leader's log": [

@@ -153,21 +153,21 @@ class SmallScript final : public train::Script {
       TESON_TRY_VOID(rank_.rounds().boundary());
       if (rank_.rounds().stopped()) return {};
       for (const std::int64_t step = rank_.step(); rank_.step() == step;) {
-        TESON_TRY(const train::Values polled, poll(/*waits=*/true));
-        if (!polled.at(0).empty()) {
-          TESON_TRY(state_.call, net::decode<std::size_t>(polled[0]));
+        TESON_TRY(const auto polled, poll(/*waits=*/true));
+        if (!polled->at(0).empty()) {
+          TESON_TRY(state_.call, net::decode<std::size_t>(polled->at(0)));
           if (state_.call == calls_.size()) return {};
           if (!call().items.empty()) TESON_TRY_VOID(run_round());
           answer_ = {state_.call++, sha256_of(weights()), first_value_};
         }
-        if (!polled.at(1).empty() && rank_.step() == step)
+        if (!polled->at(1).empty() && rank_.step() == step)
           TESON_TRY_VOID(run_own_round(train::Round::Kind::empty_step));
       }
       if (answer_) TESON_TRY_VOID(poll(/*waits=*/false));
     }
   }
 
-  Result<train::Values> poll(bool waits) {
+  Result<train::SharedValues> poll(bool waits) {
     poll_waits_ = waits;
     auto values = run_own_round(train::Round::Kind::poll);
     poll_waits_.reset();
@@ -191,7 +191,7 @@ class SmallScript final : public train::Script {
   }
 
   // The claims leave out the number of calls, so that only the answers show a lost or doubled one.
-  Result<train::Values> run_own_round(train::Round::Kind kind) {
+  Result<train::SharedValues> run_own_round(train::Round::Kind kind) {
     return rank_.rounds().run({.kind = kind, .claims = "call\tthe end of a call\n", .items = {0}});
   }
 
@@ -206,10 +206,10 @@ class SmallScript final : public train::Script {
                              .elements = own_elements(),
                              .steps_planned = host_.front != nullptr ? 0 : steps,
                              .is_last = rank_.step() - rank_.empty_steps() + 1 == steps};
-    TESON_TRY(const train::Values values, rank_.rounds().run(round));
+    TESON_TRY(const auto values, rank_.rounds().run(round));
     for (std::size_t i = 0; i < call().elements; ++i)
       state_.weights[i] += static_cast<std::uint64_t>(gradient_[i]);
-    for (const std::string& text : values) {
+    for (const std::string& text : *values) {
       TESON_TRY(const auto value, net::decode<Value>(text));
       if (state_.call == 0) first_value_ = value.result;
       stir(state_.weights, value.result);

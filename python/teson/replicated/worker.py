@@ -123,7 +123,9 @@ class CallLoop:
             self._poll(takes_call=False)
 
     def _poll(self, takes_call: bool) -> tuple[Order, bool]:
-        """Delivers the last answer, and gets the next call, and whether the job needs a step."""
+        """Delivers the last answer, and gets the next call, and whether the job needs a step.
+
+        The order's views are valid only until the next poll."""
 
         def exchange(_: Item) -> bytes:
             answer = self._answer

@@ -1,7 +1,7 @@
 #include "teson/train/script/round_log.h"
 
 #include <algorithm>
-#include <iterator>
+#include <span>
 #include <utility>
 
 #include "teson/base/check.h"
@@ -31,13 +31,16 @@ Result<void> RoundLog::reconcile(const Group& group, comm::Communicator& column,
   if (from == *source) return {};
   TESON_CHECK(first_ <= from, first_, from);
   const auto rank = source - ends.begin();
-  std::vector<Entry> missed;
-  if (rank == column.rank())
-    missed.assign(entries_.end() - static_cast<std::ptrdiff_t>(own_end - from), entries_.end());
+  const std::size_t held = own_end - from;  // of the rounds that any worker has missed
+  std::vector<std::pair<std::uint64_t, Values>> missed;
+  if (rank == column.rank()) {
+    for (const Entry& entry : std::span(entries_).last(held))
+      missed.emplace_back(entry.claims, *entry.values);
+  }
   TESON_TRY(const auto texts, group.texts_from_leaders(column, net::encode(missed), on_progress));
-  TESON_TRY(missed, net::decode<std::vector<Entry>>(texts[static_cast<std::size_t>(rank)]));
-  std::move(missed.begin() + static_cast<std::ptrdiff_t>(own_end - from), missed.end(),
-            std::back_inserter(entries_));
+  TESON_TRY(missed, net::decode<decltype(missed)>(texts[static_cast<std::size_t>(rank)]));
+  for (auto& [claims, values] : std::span(missed).subspan(held))
+    entries_.push_back({claims, share(std::move(values))});
   return {};
 }
 

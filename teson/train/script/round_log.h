@@ -1,6 +1,8 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
+#include <utility>
 #include <vector>
 
 #include "teson/base/error.h"
@@ -9,13 +11,20 @@
 
 namespace teson::train {
 
+/// Values may be large, so the script and the log share them.
+using SharedValues = std::shared_ptr<const Values>;
+
+inline SharedValues share(Values values) {
+  return std::make_shared<const Values>(std::move(values));
+}
+
 /// The rounds since the last step or the start. They need no vote: a round is over for a worker
 /// once it has all values, and one that a failure has left behind replays what others have logged.
 class RoundLog {
  public:
   struct Entry {
     std::uint64_t claims = 0;  ///< their digest
-    Values values;
+    SharedValues values;
   };
 
   /// Forgets all. `passed` rounds lie behind this worker, and behind all others too.

@@ -16,14 +16,14 @@ RoundLog log_of_rounds(std::uint64_t first, std::uint64_t end) {
   RoundLog log;
   log.reset(first);
   for (std::uint64_t round = first; round < end; ++round)
-    log.add({round, {std::to_string(round)}});
+    log.add({round, share({std::to_string(round)})});
   return log;
 }
 
 Values replay_all(RoundLog& log) {
   Values values;
   for (; log.next() != nullptr; log.skip())
-    values.push_back(log.next()->values.at(0));
+    values.push_back(log.next()->values->at(0));
   return values;
 }
 
@@ -53,7 +53,7 @@ TEST(RoundLogTest, a_worker_that_has_entered_at_a_boundary_gives_and_takes_later
 TEST(RoundLogTest, rounds_that_are_not_replayed_yet_are_not_added_twice) {
   std::array logs{log_of_rounds(0, 0), log_of_rounds(0, 2), log_of_rounds(0, 2)};
   reconcile_all(logs);
-  logs[1].add({2, {"2"}});
+  logs[1].add({2, share({"2"})});
   reconcile_all(logs);
   EXPECT_THAT(replay_all(logs[0]), testing::ElementsAre("0", "1", "2"));
 }

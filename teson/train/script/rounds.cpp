@@ -85,21 +85,21 @@ Result<void> Rounds::begin_epoch(bool was_learner) {
   return step_.begin_epoch();
 }
 
-Result<Values> Rounds::run(const Round& round) {
+Result<SharedValues> Rounds::run(const Round& round) {
   TESON_CHECK(!round.items.empty());
   TESON_CHECK(round.kind != Round::Kind::step || replica_.group().size() == 1 ||
               std::ssize(round.items) <= replica_.config().batch.lanes);
   replica_.begin_round(round);
-  if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); });
+  if (catch_up_.is_following()) return in_any_epoch([this] { return replay(); }).map(share);
   if (round.is_committed()) {
     step_.begin(catch_up_.is_witness_due());
-    return in_any_epoch([this] { return step(); });
+    return in_any_epoch([this] { return step(); }).map(share);
   }
   const Instant began = now();
   ItemValues known;
-  auto result = in_any_epoch([&]() -> Result<Values> {
+  auto result = in_any_epoch([&]() -> Result<SharedValues> {
     TESON_TRY(auto values, map(known));
-    if (!stopped_) TESON_TRY_VOID(catch_up_.log(values));
+    if (!stopped_) TESON_TRY_VOID(catch_up_.log(*values));
     return values;
   });
   if (round.kind == Round::Kind::poll) step_.add_waiting(now() - began);
@@ -114,7 +114,7 @@ Result<Values> Rounds::replay() {
 }
 
 // `known` outlives the epoch, so only the items of a lost worker are computed again.
-Result<Values> Rounds::map(ItemValues& known) {
+Result<SharedValues> Rounds::map(ItemValues& known) {
   const Round& round = replica_.round();
   if (log_.next() == nullptr) TESON_TRY_VOID(enter_epoch());
   if (const RoundLog::Entry* const logged = log_.next()) {
@@ -139,13 +139,14 @@ Result<Values> Rounds::map(ItemValues& known) {
   if (std::exchange(is_new_epoch_, false)) {
     TESON_TRY(all, gather(known));
   }
-  TESON_TRY(auto own, compute_items(all, known));
+  TESON_TRY_VOID(compute_items(all, known));
   const bool is_poll = round.kind == Round::Kind::poll;
-  if (is_poll && wants_step()) own[round.items.size()] = "step";
-  TESON_TRY(auto others, gather(own));
+  if (is_poll && wants_step()) known[round.items.size()] = "step";
+  TESON_TRY(auto others, gather(known));
   all.merge(others);
   if (is_poll) all.try_emplace(round.items.size());
-  TESON_TRY(auto values, in_order(std::move(all), round.items.size() + (is_poll ? 1 : 0)));
+  const std::size_t count = round.items.size() + (is_poll ? 1 : 0);
+  TESON_TRY(auto values, in_order(std::move(all), count).map(share));
   log_.add({claims_digest(round), values});
   return values;
 }
@@ -159,7 +160,7 @@ bool Rounds::wants_step() {
   return options_.events.wants_to_leave && options_.events.wants_to_leave(holders_.epoch());
 }
 
-Result<ItemValues> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
+Result<void> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
   const Round& round = replica_.round();
   if (round.kind == Round::Kind::load) return load_items(done, known);
   const comm::Communicator& replicas = holders_.ranks();
@@ -169,35 +170,32 @@ Result<ItemValues> Rounds::compute_items(const ItemValues& done, ItemValues& kno
     if (!done.contains(index) && turn++ % replicas.size() == replicas.rank())
       dealt.push_back(index);
   }
-  ItemValues computed;
   const auto rank = static_cast<std::size_t>(replica_.group().rank());
   for (const auto wave :
        chunks_of(std::span(dealt), static_cast<std::size_t>(replica_.group().size()))) {
     const Item item{.index = wave[rank < wave.size() ? rank : 0],
                     .ranks = static_cast<int>(wave.size())};
     TESON_TRY(auto value, replica_.compute(item));
-    if (rank < wave.size()) computed[item.index] = known[item.index] = std::move(value);
+    if (rank < wave.size()) known[item.index] = std::move(value);
     TESON_TRY_VOID(membership_.check());
   }
-  return computed;
+  return {};
 }
 
 // This is the deal of a step that no failure interrupts: see ScriptStep::deal_waves.
-Result<ItemValues> Rounds::load_items(const ItemValues& done, ItemValues& known) {
+Result<void> Rounds::load_items(const ItemValues& done, ItemValues& known) {
   const comm::Communicator& replicas = holders_.ranks();
   const auto waves = quorum::buddy_deal(quorum::choose_weights(replica_.waves(), replicas.size()));
-  ItemValues loaded;
   for (const int wave : waves[static_cast<std::size_t>(replicas.rank())]) {
     const int lane = wave * replica_.group().size() + replica_.group().rank();
     const std::size_t end = std::min(replica_.first_item(lane + 1), replica_.round().items.size());
     for (std::size_t index = replica_.first_item(lane); index < end; ++index) {
       if (done.contains(index)) continue;
       TESON_TRY(known[index], replica_.compute({.index = index}));
-      loaded[index] = known[index];
     }
     TESON_TRY_VOID(membership_.check());
   }
-  return loaded;
+  return {};
 }
 
 Result<Values> Rounds::step() {

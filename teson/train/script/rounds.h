@@ -29,7 +29,7 @@ class Rounds {
   Result<SavedState> begin();
   /// Returns once this worker has the values of all items, of which there is at least one. With
   /// shards, a step has at most batch.lanes.
-  Result<Values> run(const Round& round);
+  Result<SharedValues> run(const Round& round);
   /// The script is at the top of a loop, where it can be saved and entered. At the first one after
   /// a step, the job writes checkpoints, admits learners, lets replicas leave, and stops.
   Result<void> boundary();
@@ -54,10 +54,10 @@ class Rounds {
   Result<void> leave(const Error& error);
   Result<Values> replay();
   Result<void> follow_at_boundary();
-  Result<Values> map(ItemValues& known);
-  Result<ItemValues> compute_items(const ItemValues& done, ItemValues& known);
+  Result<SharedValues> map(ItemValues& known);
+  Result<void> compute_items(const ItemValues& done, ItemValues& known);
   bool wants_step();
-  Result<ItemValues> load_items(const ItemValues& done, ItemValues& known);
+  Result<void> load_items(const ItemValues& done, ItemValues& known);
   Result<Values> step();
   Result<void> at_boundary();
   Result<void> finish(const Round& round);

@@ -330,13 +330,15 @@ class Quorum(Workers):
         for listener in self._process.leader_listeners if self.has_leader else ():
             listener(self.leads and not self.rehearses)
 
-    def _values(self) -> list[bytes]:
-        values = []
+    def _values(self) -> list[Any]:
+        """Returns bytes. A poll's call may be large, so a poll gives views, until the next poll."""
+        is_poll = self._round.kind == RoundKind.poll
+        views = []
         size = ctypes.c_size_t()
-        for index in range(len(self._round.items) + (self._round.kind == RoundKind.poll)):
+        for index in range(len(self._round.items) + is_poll):
             address = self._library.teson_script_value(index, size)
-            values.append(MEMORY[address : address + size.value].tobytes())
-        return values
+            views.append(MEMORY[address : address + size.value])
+        return views if is_poll else [view.tobytes() for view in views]
 
     def _native_callback(self, name: str) -> Callable[..., None]:
         """Wraps a method of native.CALLBACKS."""

@@ -4,7 +4,8 @@
 It measures the throughput on one host and at 1 Gbit/s (between network namespaces, which need
 root), with the sides taking turns. The parts named fsdp shard their model, and `rejoin` measures
 the steps while a replacement catches up. The part `many` measures how one worker's cost grows with
-the number of its peers, which are simulated.
+the number of its peers, which are simulated. In the part `loading`, 2 to 8 workers take as long to
+load their data as to compute.
 The part `torchrun` measures `teson torchrun` instead of `teson launch`, and `hooks` its CPU time.
 """
 
@@ -40,6 +41,8 @@ REJOIN_STEPS = 20
 SLEEP_SECONDS = 0.3
 MANY_WORKERS = (8, 64, 512)
 MANY_STEPS = 50
+LOADING_LAYOUTS = ((2, 0), (4, 0), (8, 0), (4, 2))  # workers, and the loader workers of each
+LOADING_SECONDS = 0.5
 MAKE_BASE_MODEL = """
 import sys, transformers
 names = "vocab_size hidden_size intermediate_size num_hidden_layers num_attention_heads"
@@ -231,6 +234,32 @@ class Bench:
             found.append(json.loads(run.text().partition("FIGURES ")[2].splitlines()[0]))
         return {key: statistics.median(each[key] for each in found) for key in found[0]}
 
+    def with_slow_loading(self, side: str, workers: int, loader_workers: int) -> dict[str, float]:
+        self._turns += 1
+        folder = self.case.folder / f"out-{self._turns}"
+        folder.mkdir()
+        script = [HERE / "peers/pytorch/slow_loading.py", folder]
+        script += map(str, (self.asked.steps, LOADING_SECONDS, loader_workers))
+        command = [PYTHON, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+        command += [f"--nproc-per-node={workers}"]
+        if side == OWN:
+            command = [TESON, "launch", f"--run-dir={folder}/run", f"--replicas={workers}"]
+            command += ["--set=train.device=cpu", f"--set=cluster.min_replicas={workers}"]
+        env = os.environ | ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "lo", "TESON_PYTHON": str(PYTHON)}
+        subprocess.run([*command, *script], env=env, capture_output=True, check=True)
+        return {
+            "steps_per_s": 1 / float((folder / "step").read_text()),
+            "samples_loaded": (folder / "loads").stat().st_size,
+        }
+
+    def loading(self, workers: int, loader_workers: int) -> Iterator[dict[str, Any]]:
+        found: dict[str, list[dict[str, float]]] = {OWN: [], PEER: []}
+        for side in [*found] * min(self.asked.rounds, 3):
+            found[side].append(self.with_slow_loading(side, workers, loader_workers))
+        for key, unit in (("steps_per_s", "steps/s"), ("samples_loaded", "samples")):
+            name = f"loading.{workers}_workers.{loader_workers}_loader_workers.{key}"
+            yield figure(name, unit, found, key, PEER, "launch")
+
     def step_cpu_seconds(self) -> dict[str, list[dict[str, float]]]:
         """A step's sleep, plus each rank's share of the CPU time of all the job's processes."""
         ours = [TESON, "torchrun", "--start-anew", f"--run-dir={self.case.folder}/hooks"]
@@ -268,6 +297,8 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
         for name, value in bench.among(workers, kind).items():
             unit = name.rpartition("_")[2]
             yield {"name": f"launch.many.{kind}.{workers}.{name}", "value": value, "unit": unit}
+    for layout in LOADING_LAYOUTS if "loading" in parts else ():
+        yield from bench.loading(*layout)
     for name in filter(JOBS.get, parts):
         yield from bench.compare(name, JOBS[name])
     if not {"1gbit", "fsdp_1gbit", "rejoin"} & set(parts):
@@ -286,7 +317,8 @@ def figures(bench: Bench) -> Iterator[dict[str, Any]]:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parts = ["loopback", "torchrun", "hooks", "many", "1gbit", *JOBS, "fsdp_1gbit", "rejoin"]
+    parts = ["loopback", "torchrun", "hooks", "many", "loading", *JOBS]
+    parts += ["1gbit", "fsdp_1gbit", "rejoin"]
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--quick", action="store_true", help="one round")
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)

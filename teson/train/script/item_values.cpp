@@ -1,0 +1,81 @@
+#include "teson/train/script/item_values.h"
+
+#include <string_view>
+#include <utility>
+#include <vector>
+
+namespace teson::train {
+namespace {
+
+using SizesOfItems = std::map<std::uint64_t, std::uint64_t>;
+
+Result<ItemValues> merge_items(std::vector<std::string> texts) {
+  ItemValues all;
+  for (std::string& text : texts) {
+    TESON_TRY(auto some, unpack_items(std::move(text)));
+    all.merge(some);
+  }
+  return all;
+}
+
+}  // namespace
+
+std::string pack_items(const ItemValues& values) {
+  SizesOfItems sizes;
+  std::uint64_t row_bytes = 0;
+  for (const auto& [index, value] : values) {
+    sizes[index] = value.size();
+    row_bytes += value.size();
+  }
+  const std::string trailer = net::encode(std::pair(std::move(sizes), row_bytes));
+  std::string text;
+  text.reserve(row_bytes + trailer.size());
+  for (const auto& [index, value] : values)
+    text += value;
+  text += trailer;
+  return text;
+}
+
+Result<ItemValues> unpack_items(std::string text) {
+  const auto malformed = [] { return fail(ErrorKind::invalid, "a peer's values are malformed"); };
+  if (text.size() < sizeof(std::uint64_t)) return malformed();
+  const std::string_view body(text.data(), text.size() - sizeof(std::uint64_t));
+  TESON_TRY(const auto row_bytes, net::decode<std::uint64_t>(text.substr(body.size())));
+  if (row_bytes > body.size()) return malformed();
+  TESON_TRY(const auto sizes, net::decode<SizesOfItems>(body.substr(row_bytes)));
+  ItemValues values;
+  if (sizes.size() == 1 && sizes.begin()->second == row_bytes) {
+    text.resize(row_bytes);
+    values[sizes.begin()->first] = std::move(text);
+    return values;
+  }
+  std::string_view row = body.substr(0, row_bytes);
+  for (const auto& [index, size] : sizes) {
+    if (size > row.size()) return malformed();
+    values[index] = row.substr(0, size);
+    row.remove_prefix(size);
+  }
+  if (!row.empty()) return malformed();
+  return values;
+}
+
+Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
+                                const ItemValues& own, const OnProgress& on_progress) {
+  std::string text = pack_items(own);
+  if (group.size() > 1) {
+    TESON_TRY(const auto of_group, group.gather_texts(text).and_then(merge_items));
+    text = pack_items(of_group);
+  }
+  return group.texts_from_leaders(column, std::move(text), on_progress).and_then(merge_items);
+}
+
+Result<Values> in_order(ItemValues all, std::size_t count) {
+  Values values;
+  for (auto& [index, value] : all) {
+    if (index == values.size()) values.push_back(std::move(value));
+  }
+  if (values.size() == count) return values;
+  return fail(ErrorKind::failed, "no worker has sent item " + std::to_string(values.size()));
+}
+
+}  // namespace teson::train

@@ -206,10 +206,11 @@ std::optional<int> serve_controller(const job::Config& config,
   if (session.dry_run) return ExitStatus::done;
 
   Instant hint_at = now() + torchrun::WaitingRoom::patience;
-  const bool may_begin = !lateness.has_missed_run(is_named ? named_dir : folder.first());
+  bool may_begin = false;
   const auto stops_waiting = [&] {
     if (now() >= hint_at) {
       hint_at = Instant::max();
+      may_begin = !lateness.has_missed_run(is_named ? named_dir : folder.first());
       console::tell_message(torchrun::describe_wait(config, rendezvous), "warning");
     }
     return may_begin && room.wait();

@@ -13,6 +13,8 @@ namespace {
 
 constexpr auto history_file = "fingerprints.jsonl";
 
+}  // namespace
+
 History read_history(const job::RunPaths& paths) {
   History history;
   std::ifstream lines(paths.dir / history_file);
@@ -20,8 +22,6 @@ History read_history(const job::RunPaths& paths) {
     history.read(line);
   return history;
 }
-
-}  // namespace
 
 Result<JobProgress> JobProgress::open(const RunContext& run, Reports reports) {
   const Settings settings = Settings::of(run.config);

@@ -14,6 +14,9 @@
 
 namespace teson::cluster::torchrun {
 
+/// Returns an empty history if the run has none.
+History read_history(const job::RunPaths& paths);
+
 /// The progress that all replica groups of a job share: its history, and the file that records the
 /// history. A job has several groups only with torchft.
 struct JobProgress {

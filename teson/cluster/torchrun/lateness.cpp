@@ -1,5 +1,9 @@
 #include "teson/cluster/torchrun/lateness.h"
 
+#include <algorithm>
+#include <ranges>
+
+#include "teson/cluster/torchrun/job_progress.h"
 #include "teson/cluster/torchrun/options.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
@@ -14,6 +18,17 @@ std::filesystem::file_time_type end_of(const job::RunPaths& paths) {
   return std::filesystem::last_write_time(paths.summary(), code);
 }
 
+// The inputs include the script and its modules.
+bool has_newer_input(const job::RunPaths& paths) {
+  const auto end = end_of(paths);
+  const History history = read_history(paths);
+  return std::ranges::any_of(std::views::keys(history.inputs), [&](const std::string& name) {
+    std::error_code code;
+    return name.starts_with('/') && std::filesystem::is_regular_file(name, code) &&
+           std::filesystem::last_write_time(name, code) > end;
+  });
+}
+
 }  // namespace
 
 Lateness::Lateness(const job::Config& config, const std::filesystem::path& folder)
@@ -26,7 +41,7 @@ bool Lateness::has_missed_run(const std::filesystem::path& folder) const {
   if (end_of(paths) > earlier_end_) return true;
   const auto completed = job::load_config(paths.config());
   return completed && completed->script.command == config_.script.command &&
-         option(*completed, "rdzv-id") == option(config_, "rdzv-id");
+         option(*completed, "rdzv-id") == option(config_, "rdzv-id") && !has_newer_input(paths);
 }
 
 }  // namespace teson::cluster::torchrun

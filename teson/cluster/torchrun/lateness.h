@@ -14,8 +14,8 @@ class Lateness {
   /// the run when it begins.
   Lateness(const job::Config& config, const std::filesystem::path& folder);
 
-  /// Whether the run in `folder` has completed, and either has the launcher's command and
-  /// --rdzv-id, or has ended since the launcher began.
+  /// Whether the run in `folder` has completed, and either has ended since the launcher began,
+  /// or has the launcher's command and --rdzv-id, and no input that was edited after its end.
   bool has_missed_run(const std::filesystem::path& folder) const;
 
  private:

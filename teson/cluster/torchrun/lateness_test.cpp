@@ -50,6 +50,19 @@ TEST_F(LatenessTest, an_earlier_run_counts_only_with_the_same_command_and_id) {
   EXPECT_FALSE(is_late(launch("--lr=1", "a")));
 }
 
+TEST_F(LatenessTest, a_script_that_was_edited_after_the_run_makes_a_new_job) {
+  const auto script = folder.path() / "train.py";
+  ASSERT_TRUE(write_file_atomic(script, "print(1)"));
+  ASSERT_TRUE(
+      write_file_atomic(paths.dir / "fingerprints.jsonl",
+                        fmt::format(R"({{"input": "{}", "digest": "1"}})", script.string())));
+  end_run(launch("--lr=1", "a"), "completed");
+  std::filesystem::last_write_time(script, ended - std::chrono::minutes(1));
+  EXPECT_TRUE(is_late(launch("--lr=1", "a")));
+  std::filesystem::last_write_time(script, ended + std::chrono::minutes(1));
+  EXPECT_FALSE(is_late(launch("--lr=1", "a")));
+}
+
 TEST_F(LatenessTest, a_run_that_completes_meanwhile_may_have_other_arguments) {
   const job::Config spare = launch("--part=2", "a");
   const Lateness in_new_folder(spare, paths.dir);

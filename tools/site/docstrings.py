@@ -69,7 +69,9 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
             re.findall(r"[)\]]", parameters[-1])
         )
         parameters.append(f"{parameters.pop()}, {piece}" if is_open else piece)
-    parameters = [each for each in parameters if each.partition(":")[0] not in ("", "self", "cls")]
+    parameters = [each for each in parameters if each]
+    if parameters and parameters[0].partition(":")[0] in ("self", "cls"):
+        del parameters[0]
     parameters = [each.replace("=", " = ", ":" in each) for each in parameters]
     if parameters[:1] == ["/"]:
         del parameters[0]

@@ -17,7 +17,8 @@ PROGRAM = SOURCE / "tests/replicated/scripts/pulling.py"
 CHECKS = [
     "each_pull_is_one_whole_version",
     "frozen_tensors_travel_only_if_they_differ",
-    "a_function_gets_what_trains_and_the_buffers",
+    "a_function_gets_all_tensors_unless_it_skips_the_frozen",
+    "a_failed_method_leaves_its_module_guarded",
     "mistakes_are_named",
     "a_group_gets_one_step_and_outlives_a_member",
     "a_frozen_generator_does_not_stall_the_learner",
@@ -59,8 +60,23 @@ def test_by_broadcast_on_mock_gpus(case, learner):
     assert "corruption" not in check(case, learner, "cuda", CHECKS, variables)
 
 
+@pytest.mark.soak
+def test_checksums_tell_changes_in_the_highest_bits_of_words():
+    import torch
+
+    from teson.replicated.weights.tensors import checksum
+
+    ones = torch.ones(2, dtype=torch.float64)
+    assert checksum(ones) != checksum(-ones)
+    masks = torch.zeros(500, 4000, dtype=torch.bool)
+    masks[:, 7::8] = torch.eye(500, dtype=torch.bool)
+    assert len(set(map(checksum, masks))) == len(masks)
+
+
 def request_to(listener, is_encrypted):
-    return Request(*listener.getsockname(), "right", is_encrypted, HANG_SECONDS, None, None, None)
+    return Request(
+        *listener.getsockname(), "right", is_encrypted, HANG_SECONDS, None, False, None, None
+    )
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])

@@ -1,4 +1,4 @@
-"""pulling.py LEARNER DEVICE CHECK…: runs these functions of this file. weights_test.py calls it.
+"""pulling.py LEARNER DEVICE CHECK…: runs these functions of this file, for pull_weights_test.py.
 
 LEARNER is "ordinary", or replicas and shards, such as "2x1". Each step adds 1 to every trainable
 weight, so a tensor tells of which step it is.
@@ -22,7 +22,7 @@ import teson
 from teson import actor
 from teson.actor import Actor, ActorError, SupervisionError, endpoint
 from teson.replicated import pull_weights
-from teson.replicated.weights import broadcasts, sender
+from teson.replicated.weights import broadcasts, receiver, sender
 
 KIND, DEVICE = os.environ.setdefault("PULLING", " ".join(sys.argv[1:3])).split()
 # Together the layers exceed what the kernel buffers for a socket.
@@ -45,6 +45,9 @@ class Model(nn.Module):
 
     def forward(self):
         return -sum(layer.sum() for layer in self.layers)
+
+    def load_one(self, tensors):
+        self.load_state_dict(dict([next(tensors)]), strict=False)
 
 
 class OrdinaryLearner(Actor):
@@ -186,15 +189,26 @@ def frozen_tensors_travel_only_if_they_differ(learner, generator):
     generator.run.call_one(check).get()
 
 
-def a_function_gets_what_trains_and_the_buffers(learner, generator):
+def a_function_gets_all_tensors_unless_it_skips_the_frozen(learner, generator):
     def check(learner, model):
-        found = {}
-        pull_weights(learner, "model", into=found.update)
         pull_weights(learner, "model", into=model)
-        assert list(found) == ["flags", *TRAINABLE]
-        assert all(torch.equal(x, model.state_dict()[name]) for name, x in found.items())
+        for skips, frozen in (False, ["frozen"]), (True, []):
+            found = {}
+            pull_weights(learner, "model", into=found.update, skip_frozen=skips)
+            assert list(found) == [*frozen, "flags", *TRAINABLE]
+            assert all(torch.equal(x, model.state_dict()[name]) for name, x in found.items())
 
     generator.run.call_one(check).get()
+
+
+def a_failed_method_leaves_its_module_guarded(learner, generator):
+    def load(learner, model):
+        pull_weights(learner, "model", into=model.load_one)
+
+    raised(RuntimeError, generator.run.call_one(load), "has stopped before")
+    raised(RuntimeError, generator.run.call_one(lambda _, model: model()), "a mix of two versions")
+    generator.pull.call_one().get()
+    generator.run.call_one(lambda _, model: model().item()).get()
 
 
 def connections_use_tls(learner, generator):
@@ -213,7 +227,7 @@ def mistakes_are_named(learner, generator):
         (ActorError, "no attribute 'policy'", "policy", print),
         (ActorError, "found SGD", "optimizer", print),
         (ValueError, "`frozen` is (1001,) in the learner and missing here", "model", nn.Tanh()),
-        (RuntimeError, "has stopped before `layers.0`", "model", next),
+        (RuntimeError, "has stopped before `flags`", "model", next),
         (TypeError, "expected a module or a function, found dict", "model", {}),
     ):
         call = generator.run.call_one(lambda learner, _: pull_weights(learner, name, into=into))  # noqa: B023
@@ -260,8 +274,10 @@ def a_backlog_delays_other_generators(learner, generator):
     learner.set_limits.call_one(0, LONG).get()
     frozen = generator.pull.call_one(victim=(pid, signal.SIGSTOP))
     wait_until_stopped(pid)
+    # The delay outlasts all of the other generator's tries.
+    other.run.call_one(lambda *_: vars(receiver).update(PATIENCE_SECONDS=2, TRIES_MAX=1)).get()
     delayed = other.pull.call_one()
-    assert isinstance(delayed.exception(1), TimeoutError)
+    assert isinstance(delayed.exception(5), TimeoutError)
     learner.update.call_one().get()
     os.kill(pid, signal.SIGCONT)
     assert (frozen.get(), delayed.get()) == (first, first + 1)

@@ -26,27 +26,30 @@ def pull_weights(
     *,
     into: torch.nn.Module | Callable[[Iterator[tuple[str, torch.Tensor]]], object],
     group_size: int = 1,
+    skip_frozen: bool = False,
 ) -> int | None:
     """Copies one whole version of a learner's module to this process, tensor by tensor.
 
-    Trainable parameters always travel, and other tensors only if they differ from those here.
+    A module gets the trainable parameters, and the other tensors that differ from its own.
 
     Args:
         learner: A replicated actor, or one ordinary actor.
         name: The learner's attribute that holds the module, such as "policy" or "models.actor".
         into: A module with the same names and shapes. Or a function such as vLLM's `load_weights`,
-            which takes an iterator of names and tensors: the trainable parameters and the
-            buffers. After a failure of the learner, the function is called again from the start.
+            which takes an iterator over the names and tensors of the whole state_dict. After a
+            failure of the learner, the function is called again from the start.
         group_size: How many generators make this call together. They share one broadcast, and wait
             up to five seconds for each other.
+        skip_frozen: Leaves out the parameters that require no gradient, such as LoRA's base model.
     Returns:
         The number of steps that these weights have had, or None if the learner is an ordinary actor
         that has not called `teson.join()`.
     Raises:
         ValueError: The names or shapes differ. The module is unchanged.
         ActorError: The learner has no such module.
-        ConnectionError: Eight transfers in a row have failed. If any error leaves a module with a
-            part of a version, that module's forward pass raises until a later call succeeds.
+        ConnectionError: Eight transfers in a row have failed. If any error leaves a part of a
+            version in the module, or in the module whose method `into` is, that module's forward
+            pass raises until a later call succeeds.
     """
     if not isinstance(learner, ActorMesh) or len(learner) != 1:
         raise TypeError(f"pull_weights: expected one actor as the learner, found {learner!r}")
@@ -58,4 +61,4 @@ def pull_weights(
         raise ValueError(f"group_size: expected a positive integer, found {group_size!r}")
     from .receiver import pull  # The main program may have no torch.
 
-    return pull(learner, name, into, group_size)
+    return pull(learner, name, into, group_size, bool(skip_frozen))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from typing import Any
+from typing import Any, NamedTuple
 
 from teson.actor import Actor, Future, concurrent_endpoint, get_or_spawn_controller
 from teson.actor.actor_mesh import ActorMesh
@@ -36,6 +36,15 @@ def _send_from_ordinary_actor(learner: object, name: str, requests: list[Request
     return send_weights(learner, name, requests)
 
 
+class _Key(NamedTuple):
+    """What the requests of a group have in common."""
+
+    learner: ActorMesh
+    name: str
+    size: int
+    skips_frozen: bool
+
+
 @dataclasses.dataclass
 class _Group:
     requests: list[Request] = dataclasses.field(default_factory=list)
@@ -45,14 +54,14 @@ class _Group:
 
 class _Groups(Actor):
     def __init__(self) -> None:
-        self._open: dict[object, _Group] = {}
+        self._open: dict[_Key, _Group] = {}
 
     @concurrent_endpoint
     async def join(self, learner: ActorMesh, name: str, request: Request, size: int) -> Status:
-        key = learner, name, size
+        key = _Key(learner, name, size, request.skips_frozen)
         if key not in self._open:
             self._open[key] = _Group()
-            self._open[key].status = asyncio.create_task(self._serve(self._open[key], *key))
+            self._open[key].status = asyncio.create_task(self._serve(self._open[key], key))
         group = self._open[key]
         group.requests.append(request)
         if len(group.requests) == size:
@@ -61,11 +70,12 @@ class _Groups(Actor):
         status: Status = await group.status
         return status
 
-    async def _serve(self, group: _Group, learner: ActorMesh, name: str, size: int) -> Status:
+    async def _serve(self, group: _Group, key: _Key) -> Status:
+        learner, name, size, _ = key
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(group.is_full.wait(), GROUP_SECONDS)
         if len(group.requests) == size:
             return await _ask_learner(learner, name, group.requests)
-        del self._open[learner, name, size]
+        del self._open[key]
         # A communicator for some of the group would take seconds to make, and serve only once.
         return await _ask_learner(learner, name, [x._replace(gpu=None) for x in group.requests])

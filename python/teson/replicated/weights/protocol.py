@@ -27,6 +27,7 @@ class Request(NamedTuple):
     is_encrypted: bool
     patience: float  # for how many seconds either side may be silent
     held: dict[str, Held] | None  # by name; None if the generator loads through a function
+    skips_frozen: bool
     gpu: str | None  # identifies the GPU among all hosts, if the generator can join a broadcast
     communicator: bytes | None  # the id of the one that the generator has from its last broadcast
 

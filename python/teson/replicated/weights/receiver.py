@@ -52,7 +52,9 @@ _guards: weakref.WeakKeyDictionary[torch.nn.Module, list[RemovableHandle]]
 _guards = weakref.WeakKeyDictionary()
 
 
-def pull(learner: ActorMesh, name: str, into: Any, group_size: int) -> int | None:
+def pull(
+    learner: ActorMesh, name: str, into: Any, group_size: int, skips_frozen: bool
+) -> int | None:
     """Is `teson.replicated.pull_weights`, which has checked the arguments."""
     target = _Model(into) if isinstance(into, torch.nn.Module) else _Function(into)
     gpu = target.gpu if target.gpu and nccl.is_available() and not _is_encrypted() else None
@@ -60,7 +62,7 @@ def pull(learner: ActorMesh, name: str, into: Any, group_size: int) -> int | Non
     for _ in range(TRIES_MAX):
         began = time.monotonic()
         try:
-            return _Transfer(learner, name, target, gpu, patience).run(group_size)
+            return _Transfer(learner, name, target, gpu, patience).run(group_size, skips_frozen)
         except _Broken as broken:
             cause = broken
         gpu = None
@@ -81,6 +83,8 @@ class _Function:
 
     def __init__(self, load: Callable[[Tensors], object]) -> None:
         self._load = load
+        owner = getattr(load, "__self__", None)
+        self.module = owner if isinstance(owner, torch.nn.Module) else None
         is_on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         self.gpu = gpu_among([torch.device(torch.cuda.current_device())] if is_on_gpu else [])
 
@@ -92,10 +96,10 @@ class _Function:
 
 
 class _Model:
-    """Copies the tensors into a module, which cannot run while it has a part of a version."""
+    """Copies the tensors into a module."""
 
     def __init__(self, module: torch.nn.Module) -> None:
-        self._module = module
+        self.module = module
         self._tensors = tensors_of(module)
         self.gpu = gpu_among(tensor.device for tensor in self._tensors.values())
         own = set(map(id, itertools.chain(module.parameters(), module.buffers())))
@@ -111,19 +115,9 @@ class _Model:
 
     def load(self, offer: Offer, tensors: Tensors) -> None:
         self._check(offer.shapes)
-        is_touched = False
-        try:
-            for name, tensor in tensors:
-                is_touched = True
-                with torch.inference_mode():  # The model may have been built in this mode.
-                    self._tensors[name].copy_(tensor)
-        except BaseException:
-            if is_touched and self._module not in _guards:
-                parts = self._module.modules()
-                _guards[self._module] = [x.register_forward_pre_hook(_refuse) for x in parts]
-            raise
-        for hook in _guards.pop(self._module, ()):
-            hook.remove()
+        for name, tensor in tensors:
+            with torch.inference_mode():  # The model may have been built in this mode.
+                self._tensors[name].copy_(tensor)
 
     def _check(self, shapes: dict[str, tuple[int, ...]]) -> None:
         own = {name: tuple(tensor.shape) for name, tensor in self._tensors.items()}
@@ -134,6 +128,12 @@ class _Model:
                     f"{own.get(name, 'missing')} here; build the same model, or pass a function "
                     "that loads the tensors as `into`"
                 )
+
+
+def _guard(module: torch.nn.Module) -> None:
+    """Keeps a module from running while it has a part of a version."""
+    if module not in _guards:
+        _guards[module] = [each.register_forward_pre_hook(_refuse) for each in module.modules()]
 
 
 def _refuse(*_: object) -> None:
@@ -158,30 +158,36 @@ class _Transfer:
         self._target = target
         self._gpu = gpu
         self._patience = patience
+        self._is_touched = False  # whether the target has got a tensor
         self._is_whole = False
         self._membership = _memberships.pop((learner, str(target.gpu)), None)
 
-    def run(self, group_size: int) -> int | None:
+    def run(self, group_size: int, skips_frozen: bool) -> int | None:
+        module = self._target.module
         try:
-            connection, answer = self._connect(group_size)
+            connection, answer = self._connect(group_size, skips_frozen)
         except BaseException:
             self._leave()
             raise
         try:
             step = self._load(connection)
         except BaseException as error:
+            if self._is_touched and module is not None:
+                _guard(module)
             connection.close()
             self._leave()
             if isinstance(error, _Broken):
                 _status(answer, group_size)  # The learner may have raised an exception.
             raise
+        for hook in () if module is None else _guards.pop(module, ()):
+            hook.remove()
         if self._membership:
             _memberships[self._learner, str(self._gpu)] = self._membership
         else:
             connection.close()
         return step
 
-    def _connect(self, group_size: int) -> tuple[Connection, Future[Status]]:
+    def _connect(self, group_size: int, skips_frozen: bool) -> tuple[Connection, Future[Status]]:
         """Asks until the learner connects."""
         family, host = own_address()
         with socket.create_server((host, 0), family=family) as listener:
@@ -193,6 +199,7 @@ class _Transfer:
                 is_encrypted=_is_encrypted(),
                 patience=self._patience,
                 held=self._target.held(),
+                skips_frozen=skips_frozen,
                 gpu=identity_of(self._gpu) if self._gpu else None,
                 communicator=self._membership.id if self._membership else None,
             )
@@ -206,6 +213,7 @@ class _Transfer:
                 if isinstance(answer.exception(timeout=0), TimeoutError):
                     deadline = time.monotonic() + PATIENCE_SECONDS
                 elif (status := _status(answer, group_size)) == Status.BUSY:
+                    deadline = time.monotonic() + PATIENCE_SECONDS
                     answer = grouping.ask(self._learner, self._name, request, group_size)
                 elif status == Status.BROKEN:
                     raise _Broken("the broadcast has failed")
@@ -237,6 +245,7 @@ class _Transfer:
                         raise ConnectionError(f"`{header.name}` has arrived damaged")
                 else:
                     connection.receive_memory(memory_of(tensor))
+                self._is_touched = True
                 yield header.name, tensor
         self._is_whole = True
 

@@ -64,11 +64,10 @@ def _wanted(
 ) -> Iterator[tuple[str, torch.Tensor]]:
     """Gathers and yields what trains, and each other tensor that some generator has different."""
     for name, tensor in tensors.items():
-        held = {(request.held or {}).get(name) for request in requests}
-        if all(x.held is None for x in requests):
-            if tensor.requires_grad or id(tensor) in buffers:
-                yield name, full_tensor(tensor).detach()
+        is_frozen = not tensor.requires_grad and id(tensor) not in buffers
+        if is_frozen and all(request.skips_frozen for request in requests):
             continue
+        held = {(request.held or {}).get(name) for request in requests}
         whole = full_tensor(tensor).detach()
         dtypes = {to_torch_dtype(each.dtype) if each else whole.dtype for each in held}
         if len(dtypes) == 1:

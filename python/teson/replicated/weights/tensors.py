@@ -11,7 +11,7 @@ import torch
 
 from teson.actor.arrays import MEMORY
 
-_WORDS_PER_PART = 1 << 18
+_WORDS_PER_PART = 1 << 19
 
 
 def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -32,13 +32,14 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
 def checksum(tensor: torch.Tensor) -> int:
     """Hashes the tensor's bytes on its own device. CPUs and GPUs give the same result."""
     data = tensor.detach().contiguous().view(-1).view(torch.uint8)
-    if len(data) % 8 or data.storage_offset() % 8:
-        data = torch.cat([data, data.new_zeros(-len(data) % 8)])
+    if len(data) % 4 or data.storage_offset() % 4:
+        data = torch.cat([data, data.new_zeros(-len(data) % 4)])
     if not len(data):
         return 0
     factors = _factors(data.device)
-    parts = torch.split(data.view(torch.int64), _WORDS_PER_PART)
-    sums = torch.stack([(part * factors[: len(part)]).sum() for part in parts])
+    # With words of 64 bits, the products would lose most of a change in their highest bits.
+    parts = torch.split(data.view(torch.int32), _WORDS_PER_PART)
+    sums = torch.stack([(part.long() * factors[: len(part)]).sum() for part in parts])
     return zlib.crc32(repr(sums.tolist()).encode())
 
 

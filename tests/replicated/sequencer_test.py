@@ -140,6 +140,20 @@ def test_a_full_journal_refuses_calls_until_checkpoints_cover_it(tmp_path):
     assert len(world.read()) == 4
 
 
+def test_calls_of_most_of_the_limit_pass_one_by_one_and_a_larger_one_never(tmp_path):
+    world = World(tmp_path)
+    for count in (1, 2, 3):
+        world.poll()
+        assert not world.front.submit(bytes(700_000), is_read=False).done()
+        assert len(world.read()) == count
+        for _ in range(2):
+            world.save()
+            world.poll()
+    assert "divide the call" in str(world.front.submit(bytes(2 << 20), is_read=False).exception(0))
+    world.start_program()
+    assert len(world.read()) == 3 and not world.failures
+
+
 def test_a_checkpoint_that_the_journal_does_not_reach_fails_the_actor(tmp_path):
     world = World(tmp_path)
     world.poll()

@@ -43,6 +43,11 @@ class Pruner:
     def add_call(self, call: bytes) -> int:
         """Works like Journal.add_call, and makes room first."""
         journal = self._journal
+        if len(call) > journal.bytes_max:
+            raise OSError(
+                f"its {len(call):,} bytes exceed journal_bytes_max = {journal.bytes_max:,}. Raise "
+                "that limit, or divide the call"
+            )
         if journal.size + len(call) > journal.bytes_max // 2:
             self._prune(journal.bytes_max // 2 - len(call))
         try:
@@ -69,7 +74,12 @@ class Pruner:
             return
         # With checkpoint.keep = 1, the user has chosen to rely on one checkpoint.
         steps = [step for _, step in saved[-2:]]
-        before = self._journal.size
-        self._journal.prune(min(self._next_calls.get(step, 0) for step in steps), size)
-        self._requested_at -= before - self._journal.size
+        journal = self._journal
+        before = journal.size
+        covered = min(self._next_calls.get(step, 0) for step in steps)
+        journal.prune(covered, size)
+        if journal.size > size and journal.first < journal.end <= covered:
+            journal.begin_segment(journal.end)  # The last segment is never removed.
+            journal.prune(covered, size)
+        self._requested_at -= before - journal.size
         self._next_calls = {n: call for n, call in self._next_calls.items() if n >= min(steps)}

@@ -25,6 +25,14 @@ class SupervisionError(RuntimeError):
     """The actor is dead, stopped or unreachable. The endpoint may or may not have run."""
 
 
+class Relayed(Exception):
+    """An endpoint raises this to pass on an exception of another process, with its traceback."""
+
+    def __init__(self, original: Exception, trace: str = "") -> None:
+        self.original = original.with_traceback(None)
+        self.trace = trace
+
+
 @dataclasses.dataclass(frozen=True)
 class MeshFailure:
     """One rank of a mesh has failed. `mesh` equals what `spawn` or `spawn_procs` returned."""
@@ -80,6 +88,9 @@ class Raised:
 
     @staticmethod
     def of(error: BaseException, where: str) -> Raised:
+        if isinstance(error, Relayed):
+            raised = Raised.of(error.original, where)
+            return dataclasses.replace(raised, report=f"{raised.report}\n{error.trace}".rstrip())
         frames = error.__traceback__
         own = os.path.dirname(__file__)
         while frames and os.path.dirname(frames.tb_frame.f_code.co_filename) == own:

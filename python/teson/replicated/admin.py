@@ -11,7 +11,7 @@ from typing import Any, Callable
 
 _ANSWER_BYTES_MAX = 1 << 30
 
-Ask = Callable[[str], Awaitable[dict[str, Any]]]
+Ask = Callable[..., Awaitable[dict[str, Any]]]
 
 
 @contextlib.asynccontextmanager
@@ -22,8 +22,8 @@ async def connect(run_dir: str) -> AsyncIterator[Ask]:
         f"{sockets}/s/admin", limit=_ANSWER_BYTES_MAX
     )
 
-    async def ask(what: str) -> dict[str, Any]:
-        writer.write(json.dumps({"what": what}).encode() + b"\n")
+    async def ask(what: str, **fields: object) -> dict[str, Any]:
+        writer.write(json.dumps({"what": what, **fields}).encode() + b"\n")
         line = await reader.readline()
         answer: dict[str, Any] = json.loads(line) if line.endswith(b"\n") else {"error": "ended"}
         if "error" in answer:

@@ -8,8 +8,19 @@ import pickle
 from pathlib import Path
 from typing import Any
 
-from teson.actor import Actor, codec, concurrent_endpoint, context, message, process, startup
+from teson.actor import (
+    Actor,
+    codec,
+    concurrent_endpoint,
+    context,
+    message,
+    process,
+    services,
+    startup,
+)
 from teson.actor.actor import endpoints_of
+from teson.actor.errors import Relayed
+from teson.actor.future import in_thread
 from teson.actor.message import script
 from teson.launch.calls import Failure
 
@@ -64,10 +75,14 @@ class Front(Actor):
     async def _teson_call(
         self, name: str, args: tuple[object, ...], kwargs: dict[str, object], is_read: bool
     ) -> object:
-        answer = self._teson_server.sequencer.submit(_encode_call(name, args, kwargs), is_read)
-        failure, value = codec.decode(memoryview(await asyncio.wrap_future(answer)))
+        failure: Failure | None
+        try:
+            answer = self._teson_server.sequencer.submit(_encode_call(name, args, kwargs), is_read)
+            failure, value = codec.decode(memoryview(await asyncio.wrap_future(answer)))
+        except Exception as error:
+            raise Relayed(error) from None
         if failure:
-            raise Failure(*failure).error()
+            raise Relayed(failure.error(), failure.trace)
         return value
 
     async def __cleanup__(self, error: Exception | None) -> None:
@@ -104,6 +119,8 @@ class _Server:
         self.sequencer = Sequencer(self._journal, pruner, self._instance.abort)
         self._listener = Listener(secret_of("link", settings.run_dir), self._serve)
         self._job.start(self._listener.port, self._on_end_of_job)
+        # A task would be cancelled by a stop, which may be waiting for a job that has no hosts.
+        in_thread(lambda: self.sequencer.fail(plan.placement.failure.call_one().get()))
 
     def _serve(self, link: Link) -> None:
         try:
@@ -129,7 +146,8 @@ class _Server:
     def close(self, has_failed: bool) -> None:
         """Lets the workers finish the accepted calls and save, unless the program is ending."""
         if process.is_running() and not has_failed:
-            self.sequencer.wait_until_idle()
+            if failure := self.sequencer.wait_until_idle():  # The owner gets no report by now.
+                services.warn(f"'{self._instance.name}' stops with unanswered calls: {failure}")
         self.sequencer.end("the actor was stopped")
         self._job.stop(None if process.is_running() else _EXIT_SECONDS)
         self._listener.close()

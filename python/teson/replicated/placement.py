@@ -12,6 +12,7 @@ import contextlib
 import contextvars
 import dataclasses
 import re
+import time
 from pathlib import Path
 from typing import Any, Callable, NamedTuple, TypeVar
 
@@ -22,6 +23,7 @@ from teson.actor import (
     MeshFailure,
     ProcMesh,
     SupervisionError,
+    concurrent_endpoint,
     context,
     endpoint,
     process,
@@ -33,13 +35,16 @@ from teson.actor.future import Future, in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
 from teson.actor.startup import gpus
+from teson.program import config_value
 
 from . import admin, layout, tunnel
 from .host_agent import GpuShare, HostAgent, describe_machine
 from .settings import Settings
+from .shortage import Shortage, Verdict, avoided_hosts
 
 _LOOK_SECONDS = 1.0  # between two looks at the job's size, or for a spare
 _SESSION_SECONDS = 0.1  # between two looks for the job's next controller
+_SPARE_SECONDS = 60.0  # the default of --spare-timeout
 
 T = TypeVar("T")
 
@@ -73,6 +78,11 @@ def _as_this_actor(function: Callable[..., T], /, *args: object, **kwargs: objec
     return in_thread(contextvars.copy_context().run, function, *args, **kwargs)
 
 
+async def _hosts_with_workers(ask: admin.Ask) -> set[str]:
+    meshes = (await ask("ps"))["meshes"]
+    return {each["host"] for mesh in meshes if mesh["name"] == "workers" for each in mesh["procs"]}
+
+
 @dataclasses.dataclass(eq=False)
 class _Host:
     """One host of the job, and the agent that runs there now."""
@@ -82,6 +92,7 @@ class _Host:
     name: str = ""
     procs: ProcMesh | None = None
     agent: HostAgent | None = None
+    problem: str = ""  # why the last try to start an agent has failed
 
 
 class Placement(Actor):
@@ -93,7 +104,9 @@ class Placement(Actor):
         self._link_port = 0
         self._job_address = ""  # of its present controller
         self._tasks: set[asyncio.Task[None]] = set()
-        self._problem = ""  # the latest that the user was told of
+        self._spare_seconds = _SPARE_SECONDS
+        self._failure: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._told: set[str] = set()  # the warnings since the job last got a host
 
     def __supervise__(self, failure: MeshFailure) -> bool:
         return True  # `_keep` learns of the failure from its own call.
@@ -118,6 +131,7 @@ class Placement(Actor):
         if is_local:
             return options, self._share, False
         given = await controller().options_of.call_one(hosts)
+        self._spare_seconds = given.get("spare_timeout", _SPARE_SECONDS)
         _, address = await in_thread(process.own_address)
         options += layout.cluster_options(settings, address, given)
         return options, None, bool(given.get("container"))
@@ -133,6 +147,11 @@ class Placement(Actor):
         label, run_dir = _label(self._settings), self._settings.run_dir
         return str(await controller().adopt_run.call_one(label, run_dir, self._owner))
 
+    @concurrent_endpoint
+    async def failure(self) -> str:
+        """Returns the cause and the remedy, once the job cannot go on for lack of hosts."""
+        return await self._failure
+
     def _run(self, coroutine: Any) -> None:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
@@ -147,6 +166,9 @@ class Placement(Actor):
         run_dir = self._settings.run_dir
         agent: HostAgent = await _as_this_actor(procs.spawn, name, HostAgent, run_dir)
         host.agent = agent
+        if host.problem:
+            host.problem = ""
+            self._told.clear()
         return agent
 
     async def _stop_agent(self, host: _Host) -> None:
@@ -163,6 +185,7 @@ class Placement(Actor):
                 await self._join(host)
                 await tunnel.carry(agent, self._link_port)
             except (RuntimeError, ActorError, SupervisionError) as error:
+                host.problem = str(error)
                 self._warn(f"lacks a host, and keeps looking for one: {error}")
                 await asyncio.sleep(_LOOK_SECONDS)
             await self._stop_agent(host)
@@ -186,40 +209,66 @@ class Placement(Actor):
                     if address != self._job_address:
                         self._job_address = address
                         await asyncio.gather(*map(self._join, self._hosts))
+                    config = Path(run_dir, "config.toml").read_text()
+                    replicas_min = config_value(config, "cluster", "min_replicas") or 1
+                    shortage = Shortage(replicas_min, self._spare_seconds)
                     while True:
-                        await self._resize(ask)
+                        size = await ask("size")
+                        await self._resize(ask, size)
+                        await self._end_long_wait(ask, size, shortage)
                         await asyncio.sleep(_LOOK_SECONDS)
             await asyncio.sleep(_SESSION_SECONDS)
 
-    async def _resize(self, ask: admin.Ask) -> None:
+    async def _resize(self, ask: admin.Ask, size: dict[str, Any]) -> None:
         """The job wants a further host after `teson scale` or `drain`, or for an unhealthy one."""
-        size = await ask("size")
         missing = size.get("hosts_wanted", 0) - len(self._hosts)
         borrowed = [host for host in self._hosts if host.is_borrowed and host.agent]
         if missing > 0:
             await self._borrow(missing)
         elif missing < 0 and borrowed and not size["starting"] + size["leaving"] + size["waiting"]:
-            meshes = (await ask("ps"))["meshes"]
-            workers = (
-                each for mesh in meshes if mesh["name"] == "workers" for each in mesh["procs"]
-            )
-            busy = {each["host"] for each in workers}
+            busy = await _hosts_with_workers(ask)
             for host in [each for each in borrowed if each.name not in busy][:-missing]:
                 self._warn(f"gives the spare host '{host.name}' back")
                 await self._stop_agent(host)
+
+    async def _end_long_wait(
+        self, ask: admin.Ask, size: dict[str, Any], shortage: Shortage
+    ) -> None:
+        run_dir = self._settings.run_dir
+        lost = [host.problem for host in self._hosts if host.problem]
+        verdict = shortage.judge(size, len(self._hosts), len(lost), time.monotonic())
+        if verdict == Verdict.WARN:
+            self._warn(
+                f"still waits for its hosts, which must reach {self._job_address}; see their logs "
+                f"in '{run_dir}/logs'"
+            )
+        elif verdict == Verdict.UNDRAIN:
+            for host in sorted((await _hosts_with_workers(ask)).intersection(size["drained"])):
+                services.warn(
+                    f"'{self._settings.name}' stays on '{host}', and its drain is cancelled, since "
+                    "no spare has joined; add a spare to the program first"
+                )
+                await ask("undrain", host=host)
+        elif verdict == Verdict.FAIL and not self._failure.done():
+            causes = "; ".join(lost or avoided_hosts(run_dir, size)) or "a host is unhealthy"
+            remedy = "--spares or on other hosts" + ("" if lost else ", or with --health observe")
+            self._failure.set_result(
+                f"it has too few hosts to run its calls, and the program has no spare: {causes}. "
+                f"No answered call is lost, so run the program again with {remedy}"
+            )
 
     async def _borrow(self, count: int) -> None:
         for _ in range(count):
             mesh = await controller().borrow_spare.call_one(self._settings.hosts)
             if mesh is None:
-                self._warn("needs another host, but the program has no spare")
+                self._warn("needs another host, but the program has no spare (--spares)")
                 return
-            self._problem = ""
+            self._told.clear()
             host = _Host(mesh, is_borrowed=True)
             self._hosts.append(host)
             self._run(self._keep(host))
 
     def _warn(self, problem: str) -> None:
-        if problem != self._problem:
-            self._problem = problem
+        if problem not in self._told:
+            self._told.add(problem)
             services.warn(f"'{self._settings.name}' {problem}")

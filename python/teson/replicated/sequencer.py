@@ -194,10 +194,11 @@ class Sequencer:
             self._interruptions = 1 if has_answered else self._interruptions + 1
             return self._interruptions < INTERRUPTIONS_MAX
 
-    def wait_until_idle(self) -> None:
-        """Waits until all calls have been answered, or the actor has failed."""
+    def wait_until_idle(self) -> str | None:
+        """Waits until all calls have been answered, or else returns why the actor has failed."""
         with self._changed:
             self._changed.wait_for(lambda: not (self._pending or self._early))
+            return self._failure
 
     def fail(self, reason: str) -> None:
         with self._changed:

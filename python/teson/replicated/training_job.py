@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import itertools
 import json
 import signal
 import subprocess
 import sys
 import threading
 from pathlib import Path
-from typing import Any, Callable
+from typing import IO, Any, Callable
 
+from teson.actor import services
 from teson.actor.proc_mesh import result_of
 from teson.program import PROGRAM, program_environment, stop_with_parent
 
@@ -21,6 +23,7 @@ from .settings import Settings
 
 _INTERRUPTED = 130  # cluster::ExitStatus
 _RESTART_SECONDS = 0.5
+_QUIET_SECONDS = 10  # A longer wait for an earlier job gets a warning.
 
 
 class TrainingJob:
@@ -73,8 +76,8 @@ class TrainingJob:
         environment = program_environment(environment, str(error_file))
         environment["TESON_PYTHON"] = sys.executable
         with (self._folder / "job_lock").open("ab") as lock, output.open("ab") as shown:
-            # The job inherits this lock. An earlier program's job may still be saving.
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not self._take(lock):  # The job inherits this lock.
+                return None
             error_file.write_bytes(b"")
             earlier_summary = self._summary()
             with self._starting:
@@ -98,6 +101,21 @@ class TrainingJob:
         reason = summary.get("reason") if summary != earlier_summary else None
         error = error_file.read_text(errors="replace").strip()
         return error or reason or f"`teson launch` has ended with status {status}"
+
+    def _take(self, lock: IO[bytes]) -> bool:
+        """Waits while an earlier program's job is saving. Returns False after a stop."""
+        for tries in itertools.count(1):
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return True
+            if tries * _RESTART_SECONDS == _QUIET_SECONDS:
+                services.warn(
+                    f"'{self._settings.name}' waits for an earlier job to save and end. If that "
+                    f"job is stuck, kill its `teson launch --run-dir {self._settings.run_dir}`"
+                )
+            if self._is_stopping.wait(_RESTART_SECONDS):
+                break
+        return False
 
     def _summary(self) -> dict[str, Any]:
         with contextlib.suppress(OSError, ValueError):

@@ -35,34 +35,39 @@ class FrontClient:
             raise Refusal("this run belongs to a replicated actor; start its program to resume it")
         self._description = os.environ[VARIABLE]
         self._link: Link | None = None
-        self._awaits_reply = False
+        self._awaited: Request | None = None  # the request whose reply is late
 
     def connect(self) -> Greeting:
         self._link = Link.connect(self._description)
-        self._awaits_reply = False
         greeting: Greeting = pickle.loads(self._link.recv_bytes())
         return greeting
 
     def exchange(self, request: Request, answer: Answer | None) -> bytes:
         """Returns an encoded Order, or nothing if the front has not replied yet.
 
-        A request stays valid until its reply comes, since no call can run meanwhile."""
-        encoded = answer.encode() if answer and not self._awaits_reply else b""
+        A request stays valid until its reply comes, unless another worker has led meanwhile."""
+        awaited = self._awaited
+        if awaited and (awaited.number, awaited.answered) != (request.number, request.answered):
+            self._disconnect()
+        encoded = answer.encode() if answer and not self._awaited else b""
         try:
             if not self._link:
                 self.connect()
             assert self._link
-            if not self._awaits_reply:
+            if not self._awaited:
                 self._link.send([codec.encode(tuple(request))], [encoded])
-            self._awaits_reply = not self._link.has_message(_REPLY_SECONDS)
-            return b"" if self._awaits_reply else self._link.recv_bytes()
+            self._awaited = None if self._link.has_message(_REPLY_SECONDS) else request
+            return b"" if self._awaited else self._link.recv_bytes()
         except (OSError, EOFError):  # If the program has died, the job is about to be stopped.
-            if self._link:
-                self._link.close()
-            self._link = None
-            self._awaits_reply = False
+            self._disconnect()
             time.sleep(WAIT_SECONDS)
             return b""
+
+    def _disconnect(self) -> None:
+        if self._link:
+            self._link.close()
+        self._link = None
+        self._awaited = None
 
 
 class ServiceReports:

@@ -14,6 +14,7 @@ from learners import (
     BadSample,
     Learner,
     Prompts,
+    Replay,
     Sample,
     batches,
     checkpoints,
@@ -62,7 +63,8 @@ def test_errors_reach_the_caller_and_leave_no_part_of_a_step(case, spawn, replic
 
     error = error_of(learner.fail)
     assert type(error.exception) is KeyError and error.exception.args == ("no such prompt",)
-    assert 'raise KeyError("no such prompt")' in str(error)
+    assert 'raise KeyError("no such prompt")' in str(error) and str(error).count("Traceback") == 1
+    assert type(error_of(learner.fail, ends=True).exception) is StopIteration
     for index in range(4):
         items = batches(2)
         items[index] = index
@@ -106,6 +108,74 @@ def test_a_read_changes_no_later_result(case, spawn, replicas, shards):
     assert results("with", 3) == undisturbed
 
 
+@pytest.mark.parametrize(("replicas", "shards"), [(2, 1), (1, 2)])
+def test_every_read_is_undone_at_any_depth_and_keeps_its_result(case, spawn, replicas, shards):
+    learner = spawn(Replay, replicas=replicas, shards=shards)
+    call(learner.write, "self.job.accumulate(self.backward, batches(0))")
+    before = call(learner.contents)
+    for _ in range(3):
+        assert call(learner.contents) == before
+        assert call(learner.contents, "self.buffer[90]['priority'] += 1") != before
+        assert call(learner.contents) == before
+    for statements in (
+        "self.pending.pop('a')",
+        "self.recent.move_to_end('a')",
+        "self.log[0] = 5; self.job.map(abs, [1, 2]); self.log.append(6)",
+        "self.totals += 1",
+        "self.scores[1500] = 1",
+        "self.optimizer.zero_grad()",
+    ):
+        assert call(learner.contents, statements) != before
+        assert call(learner.contents) == before, statements
+    assert call(learner.read, "self.log.append(7); self.totals += 2")[0] == [0, 7]
+    assert call(learner.read, "self.totals += 2")[1].tolist() == [2]
+    assert not events(case.folder / "run", "failure")
+
+
+def test_a_read_is_refused_if_any_of_its_writes_cannot_be_undone(spawn, faults):
+    learner = spawn(Replay)
+    call(learner.write, "self.job.accumulate(self.backward, batches(0))")
+    before = call(learner.contents)
+    for name, statements in {
+        "self.archive": "self.archive[1500].weight = 2",
+        "self.frames": "self.frames[1001] = 1",
+        "bias.grad": "self.backward(batches(0)[0])",
+        "2.bias": "self.model[2].bias.data += 1",
+    }.items():
+        for _ in range(2):  # These reads must not make the later ones less careful.
+            assert call(learner.contents) == before
+        error = str(error_of(learner.contents, statements))
+        assert f"{name}`" in error and "cannot be undone" in error
+    assert call(learner.contents) == before and faults.empty()
+
+
+def test_a_change_deep_in_a_long_list_of_objects_is_saved(case, spawn):
+    learner = spawn(Replay)
+    call(learner.write, "self.archive[1500].weight = 2")
+    learner.stop().get()
+    shutil.rmtree(case.folder / "run/journal")
+    assert call(spawn(Replay).contents)["archive"] == 2001
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_an_error_that_leaves_a_doubtful_state_costs_one_restart(case, spawn, faults, replicas):
+    learner = spawn(Replay, replicas=replicas)
+    call(learner.write, "self.job.accumulate(self.backward, batches(0))")
+    before = call(learner.contents)
+    for statements in (
+        "self.buffer[90]['priority'] += 1; raise TimeoutError('a slow disk')",
+        "self.archive[1500].weight = 2; raise MemoryError",
+        "self.optimizer.zero_grad(); raise torch.OutOfMemoryError",
+        "self.break_optimizer()",
+        "self.update(batches(1), fails_after_step=True)",  # `.grad` has an earlier step's sum.
+    ):
+        starts = len(events(case.folder / "run", "started"))
+        assert "has had no effect" in str(error_of(learner.write, statements))
+        assert call(learner.contents) == before
+        assert len(events(case.folder / "run", "started")) == starts + 1
+    assert faults.empty()
+
+
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 def test_attributes_and_clocks_and_passing_errors_survive_the_job(case, spawn, has_checkpoint):
     learner = spawn(Learner, replicas=2)
@@ -140,6 +210,7 @@ def test_attributes_and_clocks_and_passing_errors_survive_the_job(case, spawn, h
         ("merge_quietly", "which cannot be undone"),
         ("break_optimizer", "RuntimeError"),
         ("crash", "SIGSEGV"),
+        ("leave", "cannot exit"),
     ],
 )
 def test_a_call_that_ends_the_job_has_no_effect(case, spawn, faults, name, words):
@@ -350,5 +421,7 @@ def test_what_cannot_work_is_refused_at_the_spawn(spawn):
         spawn(Learner, options=["--start-anew"])
     with pytest.raises(ValueError, match="needs a file system"):
         spawn(Learner, run_dir="s3://bucket/run")
+    with pytest.raises(ValueError, match="must be a folder"):
+        spawn(Learner, sets=["checkpoint.dir=s3://bucket/run"])
     with pytest.raises(ValueError, match="replicas: expected"):
         spawn(Learner, replicas=0)

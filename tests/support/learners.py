@@ -9,8 +9,10 @@ import os
 import pathlib
 import random
 import signal
+import sys
 import time
 
+import numpy
 import torch
 from harness import wait_until
 
@@ -98,7 +100,9 @@ class Learner(Actor):
         return loss.item()
 
     @endpoint
-    def fail(self):
+    def fail(self, ends=False):
+        if ends:
+            raise StopIteration
         raise KeyError("no such prompt")
 
     @endpoint
@@ -135,6 +139,11 @@ class Learner(Actor):
     def crash(self):
         self.log.append("never")
         os.kill(os.getpid(), signal.SIGSEGV)
+
+    @endpoint
+    def leave(self):
+        self.log.append("never")
+        sys.exit(0)
 
     @endpoint
     def diverge(self):
@@ -193,6 +202,41 @@ class Learner(Actor):
     @endpoint
     def draw(self):
         return random.random(), torch.rand(1).item(), self.job.map(lambda _: random.random(), [0])
+
+
+class Replay(Learner):
+    """Has state of many kinds and sizes, on which it runs the caller's statements."""
+
+    def __init__(self):
+        super().__init__()
+        self.log = [0]
+        self.pending = {"a": 1, "b": 2}
+        self.recent = collections.OrderedDict(self.pending)
+        self.totals = torch.zeros(1)
+        self.scores = numpy.zeros(2000)
+        self.frames = numpy.zeros(1 << 18)
+        self.archive = [Sample(None) for _ in range(2000)]
+
+    @endpoint
+    def write(self, statements):
+        exec(statements)
+
+    @endpoint(read_only=True)
+    def read(self, statements):
+        exec(statements)
+        return self.log, self.totals
+
+    @endpoint(read_only=True)
+    def contents(self, statements=""):
+        exec(statements)
+        bias = self.model[2].bias
+        return dict(
+            small=repr((self.log, self.pending, self.recent, self.totals)),
+            arrays=(float(self.scores.sum()), float(self.frames.sum())),
+            buffer=sum(each["priority"] for each in self.buffer),
+            archive=sum(each.weight for each in self.archive),
+            bias=self.job.once(lambda: (bias.item(), bias.grad is not None and bias.grad.item())),
+        )
 
 
 class Prompts(Actor):

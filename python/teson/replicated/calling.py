@@ -16,6 +16,7 @@ from teson.launch import Refusal
 from teson.launch.calls import Call, Failure, Outcome, may_be_transient
 from teson.launch.runtime import process, randomness
 from teson.launch.state.values import dense, hash_text, map_leaves
+from teson.launch.step.rounds import is_power_of_two
 from teson.launch.step.runner import StepRunner
 
 from .changes import ChangeWatch
@@ -109,7 +110,7 @@ class Callee:
             self._compare(f"call {order.key} ({name})", call.outcome, earlier, error)
         elif error and order.key > 0 and may_be_transient(error) and not call.outcome.failures:
             # A replay would not raise this error at the same place, so it must leave the call out.
-            if self._changes.has_changed or call.outcome.gradients:
+            if call.outcome.gradients or self._changes.may_have_changed():
                 raise error
             randomness.set_state(random_state)
             self.state.round_counts = counts
@@ -119,38 +120,48 @@ class Callee:
     def _run_endpoint(self, call: Call, order: Order) -> tuple[str, object, Exception | None]:
         """Returns the endpoint's name, and its value or the error for its caller."""
         name = "an endpoint"
+        results: list[object] = []
         with ExitStack() as stack:
             try:
                 name, args, kwargs = codec.decode(memoryview(order.call))
-                stack.enter_context(self._surrounding(call, order, name))
+                stack.enter_context(self._surrounding(call, order, name, results))
                 method = BUILT_IN.get(name) or getattr(type(self.instance), name)
-                return name, method(self.instance, *args, **kwargs), None
+                results.append(method(self.instance, *args, **kwargs))
             except Exception as error:
-                if not call.is_answer(error) or _is_from_optimizer(error):
+                if not call.is_answer(error) or (order.key > 0 and _is_from_optimizer(error)):
                     raise
                 for parameter in self._cleared or []:
                     parameter.grad = None
+                trainable = self._runner.registry.trainable() if call.outcome.gradients else ()
+                if any(each.grad is not None for each in trainable):
+                    raise  # Only a restart takes the step out of an earlier gradient.
                 return name, None, error
+        return name, results[0], None
 
     @contextmanager
-    def _surrounding(self, call: Call, order: Order, name: str) -> Iterator[None]:
+    def _surrounding(
+        self, call: Call, order: Order, name: str, results: list[object]
+    ) -> Iterator[None]:
         position = self._runner.script.position
         step = self._workers.step
         self._workers.call = call
         if order.key > 0:
             with position.in_call(step, self.state.round_counts), self._changes.saving(name):
                 yield
+        elif name in BUILT_IN:
+            with position.in_call(step, {}):
+                yield
         else:
-            key = self._seed_of_read(order.call)
-            with position.in_call(key, {}), self._changes.undoing(name, name not in BUILT_IN):
+            # Other calls do not change a read's random numbers, but repeating the read draws anew.
+            ends = hash_text(order.call[:_SEEDING_BYTES].hex() + order.call[-_SEEDING_BYTES:].hex())
+            repeats = self.state.count_read(ends, step)
+            key = hash_text(f"{ends} {repeats}")
+            # A program may poll with one read, and summing a large model each time would be slow.
+            undoing = self._changes.undoing(name, is_power_of_two(repeats + 1), results)
+            with position.in_call(key, {}), undoing:
                 with randomness.seeded(torch.initial_seed(), step, key):
                     yield
         self._workers.call = None
-
-    def _seed_of_read(self, call: bytes | memoryview) -> int:
-        """Other calls do not change a read's random numbers, but repeating the read draws anew."""
-        ends = hash_text(call[:_SEEDING_BYTES].hex() + call[-_SEEDING_BYTES:].hex())
-        return hash_text(f"{ends} {self.state.count_read(ends, self._workers.step)}")
 
     def _note_cleared_gradients(self) -> None:
         """If the call raises after its step, the next update must not find that step's gradient."""

@@ -3,22 +3,37 @@
 from __future__ import annotations
 
 import collections
+import copy
 import dataclasses
 import sys
-from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
+import weakref
+from collections.abc import Hashable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
 
+import numpy
 import torch
 
 from teson.launch import Refusal
+from teson.launch.state.bulk import QUICK_BYTES_MAX, Checksum, checksum_of
 from teson.launch.state.census import Place, Values, assign_all, listed
-from teson.launch.state.holders import MISSING, WHOLE, Appended, Array, Cursor, Holder
+from teson.launch.state.holders import (
+    MEMBERS_MAX,
+    MISSING,
+    ORDER,
+    WHOLE,
+    Appended,
+    Array,
+    Cursor,
+    Elements,
+    Holder,
+    Table,
+    are_identical,
+)
 from teson.launch.state.packing import Packer
-from teson.launch.state.values import ValueWriter, checksums
-from teson.launch.state.variables import is_user_class
-from teson.launch.step.rounds import is_power_of_two
+from teson.launch.state.values import ValueWriter, checksums, is_ordinary, map_leaves
+from teson.launch.state.variables import ATOMS, is_user_class
 from teson.launch.step.runner import StepRunner
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
@@ -34,10 +49,8 @@ class ChangeWatch:
         self._registry = runner.registry
         self._census = runner.script.surroundings.census
         self._kept = set(self._registry.objects)
-        self._reads = collections.Counter[str]()  # by endpoint
-        self._compared_at: dict[str, int] = {}  # by endpoint: the step of its last read
-        self.has_changed = False  # whether the latest journaled call has changed any state
-        self._writing_reads: set[str] = set()  # the read-only endpoints that have changed something
+        self._has_changed = False  # whether the latest journaled call has evidently changed state
+        self._uncompared = weakref.WeakSet[Holder]()  # the bulk that has no checksum
 
     @contextmanager
     def _watching(self, on_change: Any, is_thorough: bool) -> Iterator[None]:
@@ -61,7 +74,7 @@ class ChangeWatch:
     def saving(self, endpoint: str) -> Iterator[None]:
         """Surrounds a journaled call. Raises Refusal if it leaves state that cannot be saved."""
         tensors = self._registry.tensors()
-        versions = list(map(_version_of, tensors))
+        versions = _versions(tensors)
         changed: set[Holder] = set()
         suspects: dict[Place, None] = {}
 
@@ -76,8 +89,8 @@ class ChangeWatch:
 
         with self._watching(on_change, is_thorough=False):
             yield
-        self.has_changed = any(holder.parent for holder in changed)
-        self.has_changed |= versions != list(map(_version_of, tensors))
+        self._has_changed = any(holder.parent for holder in changed)
+        self._has_changed |= versions != _versions(tensors)
         # The call may have removed a temporary value again.
         names = [
             holder.name(key)
@@ -90,6 +103,15 @@ class ChangeWatch:
                 "object in the constructor, and give it state_dict() and load_state_dict() if it "
                 "changes. Otherwise hold data: numbers, tensors, built-in containers or dataclasses"
             )
+
+    def may_have_changed(self) -> bool:
+        """Returns False only if the latest journaled call is known to have changed nothing."""
+        return self._has_changed or bool(self._census.update() or self._bulk())
+
+    def _bulk(self) -> list[Holder]:
+        """Returns the user's containers and arrays that are too long for the census to read."""
+        holders = self._census.holders.values()
+        return [each for each in holders if _is_bulk(each) and self._is_own(each)]
 
     def _is_new_library_class(self, cls: type) -> bool:
         """A restarted worker rebuilds a library's objects only if the constructor has used one."""
@@ -116,44 +138,70 @@ class ChangeWatch:
         return not packer.objects[holder, key] or isinstance(value, (*CONTAINERS, Appended))
 
     @contextmanager
-    def undoing(self, endpoint: str, is_users: bool) -> Iterator[None]:
-        """Surrounds a read. Raises Refusal if the read makes a change that cannot be undone."""
-        self._reads[endpoint] += 1
-        is_thorough = is_power_of_two(self._reads[endpoint]) or endpoint in self._writing_reads
-        # Only checksums show a write through `.data`, as when PEFT merges an adapter.
-        step = self._workers.step
-        compares = is_users and self._compared_at.get(endpoint) != step
-        self._compared_at[endpoint] = step
-        if is_thorough:
-            self._census.update()
-        index = self._registry.index()
+    def undoing(self, endpoint: str, sums_weights: bool, results: list[object]) -> Iterator[None]:
+        """Surrounds a read. Raises Refusal if the read makes a change that cannot be undone.
 
-        def marks() -> list[object]:
-            versions = map(_version_of, index.names)
-            return list(zip(versions, checksums(index.names)) if compares else versions)
-
-        before = marks()
-        modes = [each.training for each in index.modules]
-        trainable = index.trainable()
-        gradients = [each.grad for each in trainable]
-        statistics = {each: each.clone() for norm in index.norms for each in norm.buffers()}
+        Only `sums_weights` shows a write through `.data`, as when PEFT merges an adapter. The read
+        leaves its value in `results`, where a copy replaces a value that the undoing may alter."""
+        self._census.update()
+        sums = self._checksums(self._bulk())
         known = self._census.holders.copy()  # Other objects are the read's own.
         earlier: Values = {}
 
         def on_change(holder: Holder, differences: dict[Hashable, Any]) -> None:
-            # What only a round's thorough comparison finds may be the write of an earlier call.
-            is_old = not is_thorough and (holder.is_dormant or not holder.has_changed(False))
-            for key in differences if known.get(id(holder.value)) is holder and not is_old else ():
+            if known.get(id(holder.value)) is not holder:
+                return
+            keys = [WHOLE] if differences and type(holder) is Elements else list(differences)
+            if type(holder) is Table:
+                keys.append(ORDER)
+            for key in keys:
                 earlier.setdefault((holder, key), holder.get(key))
 
-        with self._watching(on_change, is_thorough):
-            yield
-        changed = [
-            name
-            for (tensor, name), old, new in zip(index.names.items(), before, marks())
-            if old != new and tensor not in statistics
-        ]
-        changed += self._undo(endpoint, earlier)
+        changed: list[str] = []
+        with self._restoring_modules(sums_weights, changed):
+            with self._watching(on_change, is_thorough=True):
+                yield
+            changed += self._undo(endpoint, earlier, results)
+        later = self._checksums(sums)
+        changed += (each.name() for each in sums if later.get(each) != sums[each])
+        if changed:
+            raise Refusal(
+                f"the read-only endpoint {endpoint}() has changed {listed(changed)}, which cannot "
+                "be undone; work on a copy, or remove read_only=True"
+            )
+
+    def _checksums(self, bulk: Iterable[Holder]) -> dict[Holder, Checksum]:
+        found = {}
+        for holder in bulk:
+            if holder in self._uncompared:
+                continue
+            is_huge = type(holder) is Array and holder.value.nbytes > QUICK_BYTES_MAX
+            if not is_huge and (checksum := checksum_of(holder.value, QUICK_BYTES_MAX)):
+                found[holder] = checksum
+                continue
+            self._uncompared.add(holder)
+            problem = "is too large to compare after each read, so no read may change its entries"
+            self._workers.warn_once([holder.name()], problem)
+        return found
+
+    @contextmanager
+    def _restoring_modules(self, sums_weights: bool, changed: list[str]) -> Iterator[None]:
+        """Restores modes, gradients and statistics. Adds the names of other writes to `changed`."""
+        index = self._registry.index()
+        modes = [each.training for each in index.modules]
+        trainable = index.trainable()
+        gradients = [each.grad for each in trainable]
+        statistics = {each: each.clone() for norm in index.norms for each in norm.buffers()}
+        watched = {each: name for each, name in index.names.items() if each not in statistics}
+        summed = list(watched) if sums_weights else []
+        for name, gradient in zip(trainable.values(), gradients):
+            if gradient is not None:
+                watched[gradient] = f"{name}.grad"
+        versions = list(map(_version_of, watched))
+        sums = checksums(summed)
+        yield
+        for old, new in (versions, map(_version_of, watched)), (sums, checksums(summed)):
+            changed += (name for name, a, b in zip(watched.values(), old, new) if a != b)
         for module, mode in zip(index.modules, modes):
             if module.training != mode:
                 module.training = mode
@@ -165,13 +213,8 @@ class ChangeWatch:
                 parameter.grad = gradient
         for tensor, earlier_statistic in statistics.items():
             tensor.detach().copy_(earlier_statistic)
-        if changed:
-            raise Refusal(
-                f"the read-only endpoint {endpoint}() has changed {listed(changed)}, which cannot "
-                "be undone; work on a copy, or remove read_only=True"
-            )
 
-    def _undo(self, endpoint: str, values: Values) -> list[str]:
+    def _undo(self, endpoint: str, values: Values, results: list[object]) -> list[str]:
         """Restores the earlier `values`, and returns the names of those that it cannot restore."""
         lasting = [
             (holder, key)
@@ -180,20 +223,23 @@ class ChangeWatch:
         ]
         for place in lasting:
             del values[place]
+        orders = {place: values.pop(place) for place in list(values) if place[1] == ORDER}
         # A library's lazy setup stays, as it does after an item.
         values = {place: old for place, old in values.items() if not self._is_setup(*place)}
+        # A dict gets its order last, once it has all its entries.
+        values |= {place: old for place, old in orders.items() if not _begins_with(place[0], old)}
         own = [
             holder.name(key)
             for (holder, key), old in values.items()
             if holder.parent and self._is_own(holder) and old is not holder.get(key)
         ]
-        if values:
-            assign_all(values)
-            self._census.update(is_thorough=False)
         if own:
-            self._writing_reads.add(endpoint)
+            results[:] = map_leaves(_copy_of, results)
             problem = f"was changed by the read-only endpoint {endpoint}(), and has been restored"
             self._workers.warn_once(own, problem)
+        if values:
+            assign_all(values)
+            self._census.update()
         return [holder.name(key) for holder, key in lasting if self._is_own(holder)]
 
     def _is_setup(self, holder: Holder, key: Hashable) -> bool:
@@ -202,6 +248,27 @@ class ChangeWatch:
         packer = Packer(self._census, sys.maxsize, Holder.is_original)
         packer.add((holder, key), holder.get(key))
         return (holder, key) in packer.objects
+
+
+def _is_bulk(holder: Holder) -> bool:
+    if type(holder.value) is numpy.ndarray:
+        return holder.value.size > MEMBERS_MAX
+    if holder.size() <= MEMBERS_MAX:
+        return False
+    entries = holder.recorded.values() if type(holder) is Table else holder.get(WHOLE)
+    return not set(map(type, entries)).issubset(ATOMS)
+
+
+def _begins_with(table: Holder, keys: list[Hashable]) -> bool:
+    return are_identical(table.get(ORDER)[: len(keys)], keys)
+
+
+def _copy_of(leaf: Any) -> object:
+    if isinstance(leaf, torch.Tensor):
+        return leaf.detach().clone() if is_ordinary(leaf) else leaf
+    with suppress(Exception):  # What cannot be copied is probably not data, and is refused later.
+        return copy.deepcopy(leaf)
+    return leaf
 
 
 def _whole_value(holder: Holder, key: Hashable) -> object:
@@ -218,6 +285,12 @@ def _is_kept_whole(value: object) -> bool:
         return False
     # A defaultdict is filled in place, if the constructor has made one there.
     return not has_custom_mapping(value, (*SAVED_MAPPINGS, collections.defaultdict))
+
+
+def _versions(tensors: Iterable[torch.Tensor]) -> list[tuple[int, int | None]]:
+    """Returns the version of each tensor, and that of its gradient."""
+    pairs = ((each, each.grad if each.requires_grad else None) for each in tensors)
+    return [(_version_of(x), None if grad is None else _version_of(grad)) for x, grad in pairs]
 
 
 def _version_of(tensor: torch.Tensor) -> int:

@@ -62,6 +62,11 @@ class Settings:
             option = word.partition("=")[0]
             if option in _REFUSED_OPTIONS:
                 raise ValueError(f"options: {option} is not allowed: {_REFUSED_OPTIONS[option]}")
+        if "://" in self.value_of("checkpoint.dir"):
+            raise ValueError(
+                "options: checkpoint.dir must be a folder, since the journal is pruned by the "
+                "checkpoints that appear there"
+            )
 
     def value_of(self, setting: str) -> str:
         """Returns what the options set this key of the configuration to, or an empty string."""

@@ -129,6 +129,8 @@ class FoundState:
         """Returns the changes up to the census's last update.
 
         Raises Refusal if a parameter changes that is neither kept nor small enough to save."""
+        if self.bytes_max > _SAVED_BYTES_MAX:
+            self._mark_changed_inside()
         packer = Packer(self._census, self.bytes_max, Holder.is_original)
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
         # `advanced` names changed iterators and native objects, which cast no doubt on a flag.
@@ -281,6 +283,13 @@ class FoundState:
             is_partial = each.size() > MEMBERS_MAX and each.children
             if is_partial and not (each.changes or each.is_dormant):
                 yield each
+
+    def _mark_changed_inside(self) -> None:
+        """Has a long container saved whole, once only its checksum shows a change."""
+        for holder in list(self._partly_entered()):
+            if (first := self._checksums.get(holder)) and first != _checksum(holder):
+                keys = holder.recorded if type(holder) is Table else [WHOLE]
+                holder.changes.update(dict.fromkeys(keys, Change.STATE))
 
     def cut_short(self) -> list[str]:
         """Returns the names of the containers in which the census may have missed a change."""

@@ -372,6 +372,8 @@ class StepRunner:
         """Tells the other workers that the script has ended."""
         if self.script.position.target:
             raise took_another_path("it has ended before the saved step")
+        if self.workers.call:  # The run would count as completed, and could not be resumed.
+            raise Refusal("a replicated actor cannot exit; return, and let its owner call stop()")
         self.workers.end()
 
 

@@ -73,6 +73,7 @@ def test_a_drain_without_a_spare_is_cancelled_and_a_lost_host_fails_the_calls(ca
         assert error.startswith("SupervisionError") and "'n1' is lost" in error, error
         assert "run the program again with --spares" in error
 
+        program.do("program.learner.stop().get()")  # Until its job has ended, it holds the run_dir.
         program.do(
             "program.spawn(teson.actor.this_host()); program.learner.update.call_one().get()"
         )

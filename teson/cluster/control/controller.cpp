@@ -243,7 +243,8 @@ Result<void> Controller::start_workers() {
                     "the controller's node was lost, and no spare takes its place. Start the job "
                     "again to resume it");
     }
-    if (!joined && hosts_notice_.failed("", now())) {
+    // The program of a replicated actor says itself why it has no host to give.
+    if (!joined && !run_.hosts.are_borrowed && hosts_notice_.failed("", now())) {
       const char* remedy = supervisor_ ? "--nnodes MIN:MAX" : "--min-nodes";
       if (supervisor_ && torchrun::uses_torchft(run_.config)) remedy = "a smaller --replicas";
       const HostsWanted& wanted = run_.hosts;

@@ -5,6 +5,7 @@ With KILL_AFTER=N, the first attempt dies once the run has a snapshot of step N 
 command SABOTAGE then runs in that snapshot's folder.
 """
 
+import contextlib
 import functools
 import json
 import os
@@ -35,7 +36,9 @@ class Net(nn.Linear):
 
 def fall_silent():
     """Its connections break some seconds before its death is seen, as those of a lost host do."""
-    os.closerange(3, 1024)
+    for descriptor in range(3, 1024):  # Gloo's thread would abort if they were closed under it.
+        with contextlib.suppress(OSError):
+            os.set_inheritable(descriptor, False)
     os.execvp("sh", ["sh", "-c", "sleep 3; kill -9 $$"])
 
 

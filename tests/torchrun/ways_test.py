@@ -129,6 +129,14 @@ def test_a_mistake_in_the_second_model_is_stopped_before_it_saves(case, mistake)
     assert (case.folder / "out/last").read_bytes() == (case.folder / "killed_14").read_bytes()
 
 
+def test_a_later_model_may_have_a_writer_that_raises_no_events(case):
+    way = dict(step="by_hand", prelude="stage", writer="program", mistake="starts_over")
+    run = run_ours(case, "9:after", **way)
+    assert "wrong resume" in run.text() or "may have lost work" in run.text(), run.text()
+    good = (case.folder / "killed_9").read_bytes()
+    assert good in files_below(case.folder / "out", run.folder / "kept")
+
+
 def test_metrics_are_no_checkpoint(case):
     run = run_ours(case, "4:after", resume="flag")
     expect(run, 0, "from step 0 (no complete checkpoint was seen")

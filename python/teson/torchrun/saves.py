@@ -91,8 +91,9 @@ class Saves:
         self._examined_at = 0.0
         # Unseen writes are searched for in the working directory and in the script's new folders.
         self._folders = deque([os.getcwd()], maxlen=_FOLDERS_MAX)
-        # One rank looks for the files of native writers, until it has seen a checkpoint written.
-        self._searches = link.rank == 0
+        # Rank 0 looks for the files of native writers, until it has seen a checkpoint written. A
+        # later model may have another writer, so this is the number of parameters at that time.
+        self._parameters_seen_written: int | None = None
         self._logs: set[str] = set()  # paths and families of files that are no checkpoints
         self._last_families: set[str] = set()
         steps.on_step.append(self._on_step)
@@ -135,7 +136,8 @@ class Saves:
         if save.step and is_first and is_worthwhile:
             self._idle_exports += 1
             self._examined_at = time.monotonic()
-            if self._searches:
+            is_writer_seen = self._parameters_seen_written == len(self.steps.parameters())
+            if self.link.rank == 0 and not is_writer_seen:
                 save.listing = self._list_folders()
             self._sample(save)
         if save.paths or self.link.verdict == Verdict.PENDING:
@@ -362,7 +364,8 @@ class Saves:
 
     def _confirm(self, save: Save, name: str) -> None:
         save.is_checkpoint = True
-        self._searches &= save.is_in_background or save.content != Content.STATE
+        if save.content == Content.STATE and not save.is_in_background:
+            self._parameters_seen_written = len(self.steps.parameters())
         self._idle_exports = 0
         self.link.send(messages.Written(step=save.step, name=name))
 

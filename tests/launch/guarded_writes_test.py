@@ -2,6 +2,7 @@
 
 import pickle
 import random
+import re
 
 import pytest
 import sweeps
@@ -122,6 +123,45 @@ assert pq.read_table("out/table.parquet")["pid"].to_pylist() == [leader]
     assert "last.pt' at a.py:16, so that file may be damaged. The guard at a.py:5 is" in text, text
     assert "out/native.txt' during a guarded block that all workers run" in text, text
     assert text.count("may be damaged") == 2, text
+
+
+def test_native_writes_before_training_are_named_if_all_workers_make_them(case):
+    (case.folder / "a.py").write_text("""import os, torch, teson
+rank = int(os.environ.get("RANK", 0))
+def write(name):
+    os.system(f"echo text >>out/{name}")
+if rank == 0:
+    os.makedirs("out", exist_ok=True)
+    write("repeated")
+    if not os.path.exists("out/if_missing"):
+        write("if_missing")
+    size = 3
+if rank == 0:
+    os.system("echo text >>out/alone")
+job, weight = teson.join(), torch.ones(size, requires_grad=True)
+if rank == 0:
+    job.once(lambda: write("once"))
+    write("everywhere")
+    if rank == 0:
+        os.system("echo text >>out/nested")
+settings = {}
+def prepare():
+    write("observed")
+    globals()["sett" + "ings"]["size"] = size
+if rank == 0:
+    prepare()
+job.keep(weight=weight)
+for step in job.steps(range(2)):
+    job.accumulate(lambda x: (weight * x).sum().backward(), [1, 2, 3])
+    if rank == 0:
+        job.once(lambda: write(f"once_{step}"))
+""")
+    text = launch(case, "run", ["a.py"], replicas=3, sets=["cluster.min_replicas=3"]).text()
+    writers = {each.name: len(each.read_text().split()) for each in case.folder.glob("out/*")}
+    shared = ["everywhere", "observed", "repeated"]
+    single = ["if_missing", "alone", "once", "nested", "once_0", "once_1"]
+    assert writers == dict.fromkeys(shared, 3) | dict.fromkeys(single, 1), text
+    assert sorted(re.findall(r"has written '.*/(\w+)' during a guarded", text)) == shared, text
 
 
 def test_a_guarded_change_of_sharded_weights_is_refused_with_its_place(case):

@@ -134,7 +134,7 @@ class Worker:
 
     def __init__(self, module, run_dir):
         self.warnings = []
-        self.writer = module.Writer(str(run_dir), self.warnings.append, has_peers=True)
+        self.writer = module.Writer(str(run_dir), self.warnings.append, workers=2)
         self.timing = module.Timing
 
     def following(self, timing="TOGETHER"):

@@ -116,9 +116,7 @@ def main() -> None:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
         else:
             worker.results = Results(worker.settings["run_dir"], not worker.is_first_try)
-            writer.current = writer.Writer(
-                worker.settings["run_dir"], worker.warn, worker.has_peers
-            )
+            writer.current = writer.Writer(worker.settings["run_dir"], worker.warn, worker.count)
             file_events.listen(undo_log.note)
             file_events.listen(worker.appends.note)
         command = worker.settings["script.command"] = _command(worker)

@@ -317,6 +317,8 @@ def _enter(
         elif block.reason and frame.f_lineno in block.unknown:
             _explain(frame, block.reason, place)
 
+    if others_wait and (is_main or is_repeated):
+        stack.enter_context(files.in_turn(is_main))
     watch = None
     if part == turns.Turn.AFTER_ERROR:
         stack.enter_context(turns.after_error(runner))

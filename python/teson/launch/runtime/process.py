@@ -78,8 +78,13 @@ class Process:
         self.output.move_on(0, 0, leads=self.is_first_worker)
 
     @property
+    def count(self) -> int:
+        """The number of workers when no replica is missing."""
+        return int(self.settings["cluster.replicas"] * self.settings["cluster.shards"])
+
+    @property
     def has_peers(self) -> bool:
-        return bool(self.settings["cluster.replicas"] * self.settings["cluster.shards"] > 1)
+        return self.count > 1
 
     def warn(self, text: str) -> None:
         """Shows a warning that no other worker has."""
@@ -89,10 +94,9 @@ class Process:
     def fail(self, error: BaseException) -> NoReturn:
         """Reports `error` and ends the process. The run ends too, unless a restart might help."""
         if isinstance(error, Unsupported):
-            workers = self.settings["cluster.replicas"] * self.settings["cluster.shards"]
             message = (
                 f"{error}. If the script works under torchrun, `teson torchrun --nproc-per-node "
-                f"{workers} {shlex.join(self.settings['script.command'])}` runs it as it is, "
+                f"{self.count} {shlex.join(self.settings['script.command'])}` runs it as it is, "
                 "but repeats the steps since its last checkpoint after a failure"
             )
         elif isinstance(error, Refusal):

@@ -39,14 +39,14 @@ _FREE_SPACE_SHARE_MAX = 1 / 32
 class Writer:
     """One worker's role as a writer of files."""
 
-    def __init__(self, run_dir: str, warn: Callable[[str], None], has_peers: bool) -> None:
+    def __init__(self, run_dir: str, warn: Callable[[str], None], workers: int) -> None:
         self._warn = warn
-        self._has_peers = has_peers
+        self._has_peers = workers > 1
         self._unshared = UnsharedPaths(run_dir)
         self._diversion = Diversion(self._unshared)
         self._unfinished = UnfinishedWrites(run_dir)
         self._unguarded = UnguardedWrites(run_dir, warn)
-        self._undiverted = UndivertedWrites(self._unshared, warn)
+        self.undiverted = UndivertedWrites(run_dir, self._unshared, warn, workers)
         self.is_in_block = False
         self._is_in_round = False
         self._leads = False
@@ -66,7 +66,7 @@ class Writer:
         """Surrounds a block on the main process. `is_repeated`: the other workers run it too."""
         with self._outermost() as stack:
             if stack and is_repeated and self._has_peers:
-                stack.enter_context(self._undiverted.watching())
+                stack.enter_context(self.undiverted.leading())
             is_unawaited = stack and timing == Timing.TOGETHER
             with self._noting_writes() if is_unawaited else nullcontext():
                 yield
@@ -118,7 +118,8 @@ class Writer:
             self._divert(False)
         self._unfinished.end_all()
         self._is_in_round = True
-        yield
+        with self.undiverted.ignoring():
+            yield
         self._is_in_round = False
         self._unguarded.forget()
         self.drop()
@@ -187,7 +188,7 @@ class Writer:
     def _note(self, event: file_events.FileEvent) -> None:
         """Is told of each change to a real file."""
         self._has_written |= self._notes_writes
-        self._undiverted.note(event)
+        self.undiverted.note(event)
         is_unguarded = not (self.is_in_block or self._is_in_round)
         if is_unguarded and event.change == file_events.Change.WRITE:
             self._unguarded.note(event.path, rounds=self._position[0])

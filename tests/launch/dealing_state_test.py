@@ -8,7 +8,9 @@ from launching import SCRIPTS, WAITING, assert_close, launch, plain, sha_of
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
 SCRIPT = SCRIPTS / "dealt_state.py"
+LATE = SCRIPTS / "dealt_late_state.py"
 TWO = {"replicas": 2, "sets": WAITING}
+UNAUDITED = {"replicas": 2, "sets": [*WAITING, "cluster.audit_cost=0"]}
 
 
 def result_in(text):
@@ -31,7 +33,76 @@ def test_state_that_the_first_batches_do_not_show_is_found(case):
 
 def test_state_that_a_streams_first_step_does_not_show_gets_a_warning(case):
     run = launch(case, "run", [SCRIPT, "stream_late_longest"], **TWO)
-    assert "warning: collating a batch has changed `Collator.longest`" in run.text(), run.text()
+    assert "loading a batch changes `Collator.longest`" in run.text(), run.text()
+    assert "warning: the same samples of Stream gave two different" in run.text(), run.text()
+
+
+@pytest.mark.parametrize(
+    ("kind", "variable"),
+    [
+        ("Pooled", "Pooled.cache"),
+        ("Pooled workers", "Pooled.cache"),
+        ("FourthEpoch", "FourthEpoch.previous"),
+        ("Replaced", "Replaced.mixer.seen"),
+        ("LateVisits", "LateVisits.visits"),
+        ("StreamCarrying", "StreamCarrying.previous"),
+    ],
+)
+def test_state_that_the_probe_misses_is_named_in_a_warning(case, kind, variable):
+    text = launch(case, "run", [LATE, *kind.split()], **UNAUDITED).text()
+    (warning,) = re.findall("teson: warning: .*", text)
+    assert "two different batches. Training goes on" in warning
+    assert f"If the cause is `{variable}`" in warning and "TESON_LOAD_ALL=1" in warning
+
+
+@pytest.mark.parametrize("kind", ["Pooled", "FourthEpoch", "StreamCarrying", "StreamNoisy"])
+def test_loading_all_is_a_remedy_for_late_state(case, kind):
+    run = launch(case, "run", [LATE, kind], env={"TESON_LOAD_ALL": "1"}, **TWO)
+    assert_like_plain_python(case, run, [LATE, kind])
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("Hidden", "warning: the same samples of Hidden gave two different batches"),
+        ("PooledOnce", "loading a batch changes `PooledOnce.cache`, but only in the process that"),
+        ("StreamNoisy", "warning: the collator of a stream has begun to draw random numbers"),
+    ],
+)
+def test_state_that_one_check_cannot_see_is_reported_by_another(case, kind, expected):
+    text = launch(case, "run", [LATE, kind], **UNAUDITED).text()
+    assert expected in text, text
+
+
+@pytest.mark.parametrize("kind", ["Cached", "StreamCounting"])
+def test_a_cache_or_a_statistic_gets_one_line_and_no_warning(case, kind):
+    run = launch(case, "run", [LATE, kind], **TWO)
+    assert_like_plain_python(case, run, [LATE, kind])
+    assert re.findall("loading a batch changes `(.*?)`", run.text()) == [f"{kind}.cache"]
+    assert "every worker loads" not in run.text(), run.text()
+
+
+@pytest.mark.parametrize("kind", ["StreamCarrying", "CarryingAhead"])
+def test_a_single_worker_loads_in_the_order_of_plain_python(case, kind):
+    run = launch(case, "run", [LATE, kind], replicas=1)
+    assert_like_plain_python(case, run, [LATE, kind])
+    assert "loading a batch changes" not in run.text(), run.text()
+
+
+@pytest.mark.parametrize("kind", ["Visits", "Decaying"])
+def test_the_probe_finds_and_undoes_changes_in_large_arrays(case, kind):
+    run = launch(case, "run", [LATE, kind], **TWO)
+    assert_like_plain_python(case, run, [LATE, kind])
+    assert f"loads every batch, since loading a batch changes `{kind}." in run.text(), run.text()
+
+
+def test_a_batch_that_a_failure_makes_load_after_its_array_has_changed_gets_a_warning(case):
+    command = [LATE, "Reweighted"]
+    assert_like_plain_python(case, launch(case, "whole", command, **UNAUDITED), command)
+    killed = launch(case, "run", command, inject=["kill:replica=0,step=3,phase=apply"], **UNAUDITED)
+    launch(case, "resumed", command, options=["--steps=3"], **UNAUDITED)
+    for run in killed, launch(case, "resumed", command, **UNAUDITED):
+        assert "had read ahead was loaded again, and has changed" in run.text(), run.text()
 
 
 def test_a_script_may_steer_its_sampler_and_handle_its_batches(case):

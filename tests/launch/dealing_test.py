@@ -12,9 +12,9 @@ pytestmark = [pytest.mark.soak, pytest.mark.forks("transformers")]
 TRAINER = SCRIPTS / "dealt_data.py"
 LOOP = SCRIPTS / "dealt_loop.py"
 NO_AUDITS = ["cluster.audit_cost=0"]
-# Two epochs and the evaluation are probed with up to five batches each, and the steps 1, 2, 3, 5
-# and 9 load one more.
-CHECKED_SAMPLES = 4 * (15 + 5)
+# Two epochs and the evaluation are probed with up to five batches each, and in the steps 1, 2, 3,
+# 5 and 9 each of two workers loads one more.
+CHECKED_SAMPLES = 4 * (15 + 2 * 5)
 KILL = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=5"]}
 
 
@@ -137,7 +137,9 @@ def test_only_the_owner_collates_a_streams_batch(case, kinds):
     run = launch(case, "two", command, replicas=2, sets=WAITING + NO_AUDITS)
     assert_close(result_in(run.text()), expected)
     # Both workers collate the first step, probe it, and collate one batch of each later step.
-    assert take_loads(case) <= loads + CHECKED_SAMPLES + 4 * (8 + 2 * 4 + 12) < 1.5 * loads
+    # Only the evaluation has the probe of a map-style loader.
+    checked = 4 * (5 + 2 * 5)
+    assert take_loads(case) <= loads + checked + 4 * (8 + 2 * 4 + 12) < 1.5 * loads
 
     killed = launch(case, "killed", command, **KILL)
     assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()

@@ -478,7 +478,9 @@ def _describe(found: list[torch.Tensor] | None, leaf: object) -> Any:
         elements = dense(leaf).cpu()
         return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
     if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
-        return leaf.shape, _hash_function()(leaf.tobytes(), leaf.nbytes)
+        needs_copy = type(leaf) is not numpy.ndarray or not leaf.flags.c_contiguous
+        data = leaf.tobytes() if needs_copy else leaf.ctypes.data
+        return leaf.shape, _hash_function()(data, leaf.nbytes)
     if hasattr(type(leaf), "_teson_identity"):  # a batch that has not been loaded
         return map_leaves(functools.partial(_describe, found), leaf._teson_identity())  # type: ignore[attr-defined]
     if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):

@@ -50,6 +50,7 @@ class DeferredBatch:
     measures: Sequence[float] = ()  # what else the owner has sent
     settings: Snapshot | None = None  # of the data set and collator, when the batch was yielded
     is_read_ahead = False  # whether the loader has yielded it during the previous step
+    early_digest = 0  # of the batch as it was loaded then, if it was
     is_requested = False  # whether a loader worker has been asked for it
     is_held = False  # whether the script has got the batch, and so may have changed it
     rows: Any = None  # what a stream has yielded, in the place of indices

@@ -29,6 +29,7 @@ from .streams import StreamPass, StreamReports
 # Returns the numbers that all workers need of a batch. They must be as many for each batch.
 Measure = Callable[[Any], Sequence[float]]
 _UNREPEATABLE = "unrepeatable data"
+_STEPS_BETWEEN_CHECKS_MAX = 64
 _GUIDE = "docs/guides/launch_contract.md#data-loading"
 
 
@@ -58,6 +59,9 @@ class Dealer:
         # A restarted worker has missed the load rounds before its first boundary. So on all
         # workers, a load round counts only until the next boundary.
         self._boundaries = 0
+        self._changed: list[str] = []  # the variables that this worker's loads have changed
+        self._changed_at = 0  # the step at which the last of these first changed
+        self._checks = 0  # Each check takes a batch at another place in its step.
 
     def read(
         self,
@@ -95,10 +99,11 @@ class Dealer:
             owned=self._owned if step_size else {},
             seeds=not is_seeded,
             others=others or {},
+            on_change=partial(self._note_changes, base.num_workers > 0),
         )
         if is_stream:
             is_worker = self._runner.workers.may_restart
-            reports = StreamReports(partial(self._settle_stream, site), self._warn_of_state)
+            reports = StreamReports(partial(self._settle_stream, site), self._warn_of_randomness)
             yield from StreamPass(loader, plan, reports) if is_worker else loader
             return
         with dealing(base, plan) as held:
@@ -158,9 +163,11 @@ class Dealer:
         if obstacle := self.decisions.get(key) or _request_to_load_all() or found:
             self.decisions[key] = obstacle
         workers = self._runner.workers.count
+        if workers == 1:  # Collating on demand would save nothing, and change the order.
+            return obstacle or "there is one worker"
         if obstacle:
             self.explain(obstacle)
-        elif workers > 1:
+        else:
             text = (
                 "every worker reads all rows of the stream, and collates only its own batches. "
                 f"With a map-style data set, {workers} workers would share the reading ({_GUIDE})"
@@ -168,23 +175,50 @@ class Dealer:
             self._say("reads all rows", text, per_session=True)
         return obstacle
 
-    def _warn_of_state(self, names: list[str]) -> None:
+    def _note_changes(self, has_loader_workers: bool, names: list[str]) -> None:
+        """Takes the variables that a dealt load has changed, which may be a cache or state."""
+        new = [name for name in dict.fromkeys(names) if name not in self._changed]
+        is_in_order = self._runner.workers.count == 1 and not has_loader_workers
+        if not new or is_in_order:
+            return
+        self._changed += new
+        self._changed_at = self._runner.workers.step
         text = (
-            f"warning: collating a batch has changed {listed(names)}, but no worker collates all "
-            "batches. If batches depend on that state, the result is not that of plain Python; "
-            f"then {LOAD_ALL_REMEDY} ({_GUIDE})"
+            f"loading a batch changes {listed(new)}, but only in the process that loads it, as "
+            "under torchrun. That is harmless for a cache, an open file or a statistic. If other "
+            "samples depend on it, the result is not that of plain Python; then "
+            f"{LOAD_ALL_REMEDY} ({_GUIDE})"
         )
-        if self._runner.workers.count > 1:
-            self._say("a collator with state", text, per_session=False)
+        self._say(("loading changes", *new), text, per_session=False)
+
+    def _warn_of_randomness(self) -> None:
+        text = (
+            "warning: the collator of a stream has begun to draw random numbers after its first "
+            "step. They are not those of plain Python, and the number of workers may change them. "
+            f"Use a map-style data set, or {LOAD_ALL_REMEDY} ({_GUIDE})"
+        )
+        self._say("a random collator", text, per_session=False)
 
     def _warn_of_difference(self, name: str, detail: str = "") -> None:
+        cause = "the data set or the collator has state, such as a buffer of earlier samples"
+        if self._changed:
+            cause = f"the cause is {listed(self._changed)}, which loading changes"
         text = (
             f"warning: the same samples of {name} gave two different batches{detail}. Training "
-            "goes on, but a failure may change bits, and audits skip such batches. If the data set "
-            "or the collator has state, such as a buffer of earlier samples, the result is not "
-            f"that of plain Python even without a failure; then {LOAD_ALL_REMEDY} ({_GUIDE})"
+            f"goes on, but a failure may change bits, and audits skip such batches. If {cause}, "
+            "the result is not that of plain Python even without a failure; then "
+            f"{LOAD_ALL_REMEDY} ({_GUIDE})"
         )
         self._say(_UNREPEATABLE, text, per_session=False)
+
+    def _warn_of_late_load(self, name: str) -> None:
+        text = (
+            f"warning: a batch of {name} that the loader had read ahead was loaded again, and has "
+            "changed, so the result is not that of plain Python. If the script changes a large "
+            f"array or container of its data in place, assign a new one instead ({_GUIDE})"
+        )
+        if not has_unrepeatable_data():
+            self._say("a late load", text, per_session=False)
 
     def _say(self, key: object, text: str, per_session: bool) -> None:
         def say() -> None:
@@ -229,6 +263,10 @@ class Dealer:
         if self._coming and self._coming[0] is batches[0]:
             self._coming = []
         owned = []
+        # Plain Python would load the next step's first batch after this step's, in this process.
+        # The owner of the first batch does that, since it will probably own that batch too.
+        ahead = _read_ahead(batches)
+        reads_ahead = len(items) - 1 if self._runner.workers.count == 1 else 0
 
         def load(index: int) -> bytes:
             owned.append(index)
@@ -237,23 +275,38 @@ class Dealer:
                 return b""
             measures = measure(batch.fetch()) if measure else ()
             summary = batch.own_digest(), tokens_in(batch.fetch()), *measures
-            # Plain Python would load the next step's first batch now, in this process.
-            if index == 0 and (ahead := _read_ahead(batches)) and ahead.settings:
-                ahead.fetch()
-            return struct.pack(f"<Qq{len(measures)}d", *summary)
+            early = ahead.own_digest() if index == reads_ahead and ahead and ahead.settings else 0
+            return struct.pack(f"<QQq{len(measures)}d", early, *summary)
 
         summaries = self._runner.load_round(len(items), _identity(batches), load)
         if summaries is None:
             return
-        layout = struct.Struct(f"<Qq{max(map(len, summaries)) // 8 - 2}d")
+        layout = struct.Struct(f"<QQq{max(map(len, summaries)) // 8 - 3}d")
         for batch, summary in zip(batches, layout.iter_unpack(b"".join(summaries))):
-            batch.digest, batch.tokens, *batch.measures = summary
+            early, batch.digest, batch.tokens, *batch.measures = summary
             batch.announced_after = self._boundaries
+            if early and ahead and not ahead.early_digest:
+                ahead.early_digest = early
+        if batches[0].early_digest not in (0, batches[0].digest):
+            self._warn_of_late_load(batches[0].source.name)
         self._owned[len(items)] = sorted(set(owned))
         batches[-1].source.expect(self._owned, batches[-1].position + 1)
-        step = self._runner.workers.step
-        if len(items) - 1 in owned and step & (step - 1) == 0:
-            self.check(batches[0])  # Another worker loads it, even where there are no audits.
+        if self._is_check_due():
+            self._check_another(items, owned)
+
+    def _is_check_due(self) -> bool:
+        """The intervals double, and begin anew when loading changes another variable."""
+        steps = self._runner.workers.step - self._changed_at
+        return bool(steps & (steps - 1) == 0 or steps % _STEPS_BETWEEN_CHECKS_MAX == 0)
+
+    def _check_another(self, items: Sequence[Any], owned: list[int]) -> None:
+        """Loads a batch of another worker, whose earlier loads differ, and so would its state."""
+        start = max(owned, default=0)
+        others = [index % len(items) for index in range(start, start + len(items))]
+        others = [x for x in others if x not in owned and type(items[x]) is DeferredBatch]
+        if others:
+            self.check(items[others[self._checks % len(others)]])
+            self._checks += 1
 
     def check(self, batch: DeferredBatch) -> bool:
         """Loads a batch, and returns whether it equals its owner's. Warns once if it does not."""
@@ -271,6 +324,8 @@ class Dealer:
         settings = zip(first.settings or (), first.source.snapshot())
         if any(old is not new for old, new in settings) and is_data(first.fetch()):
             saved["read_ahead"] = as_data(first.fetch())
+        if first.early_digest:
+            saved["early_digest"] = first.early_digest
         if type(last.source) is StreamPass:
             saved["last"] = last.own_digest()
         return saved
@@ -283,6 +338,7 @@ class Dealer:
             return True
         first, last = self._coming[0], self._coming[-1]
         first.is_read_ahead = False
+        first.early_digest = saved.get("early_digest", 0)
         self._note_settings()
         if not saved:  # This worker has only replayed their step.
             self._coming = []

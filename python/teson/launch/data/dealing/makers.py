@@ -13,7 +13,7 @@ import torch
 
 from teson.launch import NamedObjects
 from teson.launch.state.holders import is_unwatched
-from teson.launch.state.variables import ATOMS, Variable, is_user_object, walk
+from teson.launch.state.variables import ATOMS, Variable, is_user_class, is_user_object, walk
 
 from .contents import Contents, has_contents
 
@@ -34,10 +34,9 @@ def _variables_of(makers: NamedObjects) -> list[Variable]:
     """Returns the makers' attributes, and the global variables that their code reads."""
 
     def opens(value: object) -> bool:
-        is_trainer = "callback_handler" in vars(value)
         is_wrapper = not vars(value).keys().isdisjoint(("dataset", "datasets"))
         is_maker = any(value is each for each in makers.values())
-        return not is_trainer and (is_maker or is_wrapper or is_user_object(value))
+        return not _is_trainer(value) and (is_maker or is_wrapper or is_user_object(value))
 
     roots = [Variable(name, each) for name, each in makers.items()]
     for found in list(walk(roots, _VARIABLES_MAX, opens)):
@@ -46,6 +45,24 @@ def _variables_of(makers: NamedObjects) -> list[Variable]:
                 method = getattr(type(found.value), name, None)
                 roots.append(Variable(f"{found.path}.{name}", method))
     return _without_unread_globals(list(walk(roots, _VARIABLES_MAX, opens)))
+
+
+def watched_variables(makers: NamedObjects) -> list[Variable]:
+    """Returns all variables in which the makers may have state, including their classes'."""
+    found = _variables_of(makers)
+    classes = dict.fromkeys(base for each in found for base in type(each.value).__mro__)
+    roots = [
+        Variable(f"{cls.__name__}.{name}", value, vars(cls), name)
+        for cls in filter(is_user_class, classes)
+        for name, value in vars(cls).items()
+        if not name.startswith("__")
+    ]
+    of_classes = walk(roots, _VARIABLES_MAX, lambda x: is_user_object(x) and not _is_trainer(x))
+    return found + _settings_of_libraries(found) + _without_unread_globals(list(of_classes))
+
+
+def _is_trainer(value: object) -> bool:
+    return "callback_handler" in vars(value)
 
 
 def _without_unread_globals(variables: list[Variable]) -> list[Variable]:
@@ -67,7 +84,7 @@ def _settings_of_libraries(variables: list[Variable]) -> list[Variable]:
 
     def opens(value: object) -> bool:
         is_model = isinstance(value, torch.nn.Module) and any(True for _ in value.parameters())
-        return not (is_model or "callback_handler" in vars(value) or is_unwatched(value))
+        return not (is_model or _is_trainer(value) or is_unwatched(value))
 
     known = {(id(each.owner), each.key) for each in variables}
     roots = [Variable(x.path, x.value) for x in variables if type(x.value) not in ATOMS]
@@ -124,9 +141,6 @@ class MakerSettings:
             for index, (variable, old) in enumerate(zip(self._variables, snapshot))
             if (new := variable.read()) is not old and index not in self._caches
         }
-
-    def changed_by_loading(self) -> list[str]:
-        return [self._variables[index].path for index in sorted(self._caches)]
 
     @contextmanager
     def as_of(self, snapshot: Snapshot | None) -> Iterator[None]:

@@ -24,6 +24,7 @@ from .batches import LOAD_ALL_REMEDY, DeferredBatch
 from .makers import MakerSettings, Snapshot, makers_of
 from .probe import Verdict, probe_loader
 from .requests import Request, Seeded, accept_requests
+from .watch import LoadWatch, Watched
 
 _NOTHING = Request()
 _SAMPLER_LIBRARIES = ("torch.", "transformers.", "accelerate.")
@@ -54,6 +55,7 @@ class Plan(NamedTuple):
     owned: dict[int, list[int]]  # as for Source.expect
     seeds: bool  # False for a Trainer's data set, which seeds its batches itself
     others: NamedObjects  # further objects that a collator may read
+    on_change: Callable[[list[str]], None]  # takes the variables that a load has changed
 
 
 class DealtPass:
@@ -66,6 +68,7 @@ class DealtPass:
         self._seed = seed
         self._makers = makers_of(loader.dataset, loader.collate_fn)
         self.name = next(iter(self._makers))
+        self._watch = LoadWatch()
         self.fetcher: Any = None  # the loader's own iterator
         # A yielded batch refers to this pass, so the pass refers to batches only weakly.
         self.latest: Callable[[], DeferredBatch | None] = _no_batch
@@ -163,7 +166,7 @@ class DealtPass:
         if batch is None:
             return _NOTHING
         batch.is_requested = True
-        return self._request(batch)
+        return Watched(self._request(batch), self._watch)
 
     def _next_prefetch(self) -> DeferredBatch | None:
         for position in self._expected():
@@ -205,8 +208,10 @@ class DealtPass:
             value = next(self.fetcher)
         finally:
             batch = self._in_flight.popleft()()
+        if value:
+            self._plan.on_change(value.changed)
         if batch:
-            batch.fetched = value
+            batch.fetched = value.batch
 
     def load(self, batch: DeferredBatch) -> Any:
         if not batch.is_requested:

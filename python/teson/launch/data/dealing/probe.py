@@ -12,6 +12,7 @@ import types
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 
 from teson.launch import NamedObjects
@@ -25,7 +26,7 @@ from teson.launch.state.census import (
     recorded_at,
     runs_in_threads,
 )
-from teson.launch.state.holders import WHOLE, Elements, Holder, RandomGenerator
+from teson.launch.state.holders import MEMBERS_MAX, WHOLE, Array, Elements, Holder, RandomGenerator
 from teson.launch.state.values import digest
 
 from .makers import iterators_in, makers_of
@@ -33,6 +34,7 @@ from .requests import Request, answer
 
 _FAR_AHEAD = 1_000_003  # The probe adds this to a counter, to pass thresholds such as a warm-up.
 _NUMBERS = (int, float)
+_COPIED_BYTES_MAX = 128 << 20  # of all large arrays together
 _Digests = dict[str, int]  # of a batch, by the name of each part
 
 
@@ -47,19 +49,47 @@ class _RunsModel(BaseException):
     """Ends a probe, past the `except Exception` of a data set that skips bad samples."""
 
 
+class _CopiedArray(Array):
+    """A large array or tensor that is compared and copied whole, so that changes can be undone."""
+
+    def _is_small(self) -> bool:
+        return True
+
+    def _quick_mark(self) -> object:
+        return digest(self.value)
+
+
 class _HostCensus(Census):
     """A census that never reads a GPU's memory, which a forked loader worker cannot do."""
+
+    _copied_bytes = 0
 
     def _make(self, value: object, parent: Holder) -> Holder:
         if issubclass(type(value), torch.optim.Optimizer):
             return Holder(value)
         if issubclass(type(value), torch.Tensor) and not _is_host_data(value):
             return Holder(value)
-        return super()._make(value, parent)
+        holder = super()._make(value, parent)
+        if type(holder) is not Array or holder.is_dormant or not _is_large_and_private(value):
+            return holder
+        if self._copied_bytes + holder.value.nbytes <= _COPIED_BYTES_MAX:
+            self._copied_bytes += holder.value.nbytes
+            holder = _CopiedArray(value)
+            holder.record()
+        return holder
 
 
 def _is_host_data(tensor: Any) -> bool:
     return type(tensor) is torch.Tensor and tensor.is_cpu
+
+
+def _is_large_and_private(array: Any) -> bool:
+    """Undoing a change in shared memory would take back the writes of other processes."""
+    if type(array) is torch.Tensor:
+        return array.numel() > MEMBERS_MAX and not array.is_shared()  # type: ignore[no-untyped-call]
+    whole = array.base if type(array.base) is numpy.ndarray else array
+    is_plain = array.flags.writeable and not array.dtype.hasobject
+    return bool(array.size > MEMBERS_MAX and is_plain and whole.flags.owndata)
 
 
 class _Trial:
@@ -167,11 +197,12 @@ def _compare(
             later, at_reload = trial.load(second)
         except Exception:  # The counter may be an index.
             return _depends_on(names), alone
-        if buffers := _buffers(at_reload, makers):
-            return _depends_on(buffers), alone
+        buffers = _buffers(at_reload, makers)
         if alone == in_order == later:
-            return Verdict(), alone
+            return _depends_on(buffers) if buffers else Verdict(), alone
 
+        # A cache of unrepeatable samples grows at a second load, as a buffer does.
+        names += buffers
         trial.undo()
         again, _ = trial.load(second)
         if again == alone and names:

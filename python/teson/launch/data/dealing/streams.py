@@ -24,6 +24,7 @@ from .batches import LOAD_ALL_REMEDY, DeferredBatch
 from .makers import MakerSettings, Snapshot, makers_of
 from .passes import Plan
 from .probe import probe
+from .watch import LoadWatch
 
 _PROBED_BATCHES = 2
 _END: Any = object()
@@ -42,6 +43,12 @@ class _Rows:
         return stamp(self.rows[:1]) == self.stamp
 
 
+class _Collated(NamedTuple):
+    batch: Any
+    changed: list[str]  # the variables that collating has changed
+    is_random: bool  # whether the collator has drawn from the global generators
+
+
 class StreamCollator:
     """Takes the place of a loader's collator, and lets a StreamPass put off its work."""
 
@@ -58,7 +65,7 @@ class StreamReports(NamedTuple):
     # Takes the reason why every worker must collate every batch, or "". Returns the reason that
     # holds, which may be that of an earlier pass.
     settle: Callable[[str], str]
-    warn_of_state: Callable[[list[str]], None]  # takes the variables that collating has changed
+    warn_of_randomness: Callable[[], None]
 
 
 class StreamPass:
@@ -72,7 +79,9 @@ class StreamPass:
         self._collate = self._base.collate_fn
         self.name = type(self._base.dataset).__name__
         self.latest: Callable[[], DeferredBatch | None] = lambda: None
-        makers = makers_of((), self._collate) | plan.others
+        self._makers = makers_of((), self._collate)
+        self._watch = LoadWatch()
+        makers = self._makers | plan.others
         self._settings = MakerSettings({} if self._base.num_workers else makers, looks_inside=True)
         self._count = 0  # the batches so far
         self._is_lazy = False
@@ -149,13 +158,19 @@ class StreamPass:
             return self._collate(rows)
         return self._collate_in_test(rows)
 
-    def _collate_stateless(self, rows: list[Any], settings: Snapshot | None = None) -> Any:
-        """Collates after the test, and warns if the collator has state after all."""
+    def _collate_watched(self, rows: list[Any], settings: Snapshot | None) -> _Collated:
+        before = randomness.get_state()
         with self._settings.as_of(settings):
-            batch = self._collate(rows)
-        if changed := self._settings.changed_by_loading():
-            self._reports.warn_of_state(changed)
-        return batch
+            batch, changed = self._watch.run(lambda: self._collate(rows), self._makers)
+        return _Collated(batch, changed, is_random=not are_equal(before, randomness.get_state()))
+
+    def _collate_stateless(self, rows: list[Any], settings: Snapshot | None = None) -> Any:
+        """Collates after the test, and reports if the collator has state after all."""
+        collated = self._collate_watched(rows, settings)
+        self._plan.on_change(collated.changed)
+        if collated.is_random:
+            self._reports.warn_of_randomness()
+        return collated.batch
 
     def _collate_in_test(self, rows: list[Any]) -> Any:
         if len(self._copies) < _PROBED_BATCHES:
@@ -163,16 +178,14 @@ class StreamPass:
                 self._copies.append(copy.deepcopy(rows))  # The collator may change its rows.
             except Exception:
                 self._obstacle = "a stream's rows cannot be copied for a test of the collator"
-        before = randomness.get_state()
-        with self._settings.as_of(None):
-            batch = self._collate(rows)
+        collated = self._collate_watched(rows, None)
         # The probe would miss a vocabulary or a running maximum, which has seen its rows by then.
-        if changed := self._settings.changed_by_loading():
-            self._obstacle = f"loading a batch changes {listed(changed)}"
-        if not are_equal(before, randomness.get_state()):
+        if collated.changed:
+            self._obstacle = f"loading a batch changes {listed(collated.changed)}"
+        if collated.is_random:
             self._obstacle = "the collator of a stream draws random numbers"
         self._first = self._first or _Rows(rows)
-        return batch
+        return collated.batch
 
     def _end_test(self) -> None:
         def load(rows: list[Any]) -> Any:

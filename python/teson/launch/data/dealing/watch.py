@@ -1,0 +1,118 @@
+"""Notices which variables of a data set and a collator change while an owner loads a batch.
+
+The probe sees only two batches of a few epochs. A watch sees every load, but cannot tell a cache
+from state. So the Dealer names the variables, and has the workers compare their batches.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import itertools
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
+
+import numpy
+import torch
+
+from teson.launch import NamedObjects
+from teson.launch.state.registry import GENERATORS, state_of
+from teson.launch.state.values import digest
+from teson.launch.state.variables import ATOMS, Variable, is_user_object
+
+from .makers import makers_of, watched_variables
+from .requests import Request, answer
+
+# An array or a container that is N times as large is compared only around every Nth load.
+_BYTES_PER_LOAD = 1 << 18
+_ENTRIES_PER_LOAD = 1024
+_loads = itertools.count(1)
+
+
+class Loaded(NamedTuple):
+    batch: Any
+    changed: list[str]  # the variables that loading the batch has changed
+
+
+class LoadWatch:
+    """Compares the makers' variables before and after each load in one process."""
+
+    def __init__(self) -> None:
+        self._variables: list[Variable] = []
+        self._attributes: dict[str, Mapping[str, object]] = {}  # of each object, by its path
+        self._left: object = None  # the outline after the last load
+
+    def __reduce__(self) -> Any:
+        return _watch_of_loader_worker, ()
+
+    def run(self, load: Callable[[], Any], makers: NamedObjects) -> Loaded:
+        if self._outline() != self._left:  # The script may have added an object with state.
+            self._search(makers)
+        number = next(_loads)
+        marks = [_mark(each.read(), number) for each in self._variables]
+        names = [set(each) for each in self._attributes.values()]
+        batch = load()
+
+        changed = [
+            variable.path.partition("[")[0]
+            for variable, mark in zip(self._variables, marks)
+            if _mark(variable.read(), number) != mark
+        ]
+        for (path, attributes), old in zip(self._attributes.items(), names):
+            changed += (f"{path}.{name}" for name in sorted(attributes.keys() - old))
+        self._left = self._outline()
+        return Loaded(batch, changed)
+
+    def _search(self, makers: NamedObjects) -> None:
+        self._variables = watched_variables(makers)
+        self._attributes = {
+            each.path: vars(each.value)
+            for each in self._variables
+            if type(each.value).__dictoffset__ and is_user_object(each.value)
+        }
+
+    def _outline(self) -> object:
+        """Returns a value that changes when an object is added or replaced."""
+        values = (each.read() for each in self._variables)
+        objects = [(id(each), len(_entries(each))) for each in values if type(each) not in ATOMS]
+        return objects, list(map(len, self._attributes.values()))
+
+
+@functools.cache
+def _watch_of_loader_worker() -> LoadWatch:
+    return LoadWatch()
+
+
+def _entries(value: Any) -> Collection[object]:
+    """Returns what a container holds, without calling a subclass, which may be lazy."""
+    if issubclass(type(value), dict):
+        return dict.values(value)
+    return value if type(value) in (list, set, collections.deque) else ()
+
+
+def _mark(value: Any, load: int) -> tuple[object, ...]:
+    """Returns a value that changes with `value`. `load` is the number of the running load."""
+    if type(value) in ATOMS:
+        return (value,)  # A tuple equals itself even with a NaN.
+    if type(value) in GENERATORS:
+        return id(value), digest(state_of(value))
+    if type(value) is torch.Tensor:
+        return id(value), value.is_inference() or value._version
+    if type(value) is numpy.ndarray:
+        is_due = value.flags.writeable and load % (1 + value.nbytes // _BYTES_PER_LOAD) == 0
+        return id(value), is_due and digest(value)
+    entries = _entries(value)
+    is_due = load % (1 + len(entries) // _ENTRIES_PER_LOAD) == 0
+    return id(value), len(entries), is_due and hash(tuple(map(id, entries)))
+
+
+class Watched(Request):
+    """Asks for a batch, and for the variables that loading it changes."""
+
+    def __init__(self, request: object, watch: LoadWatch) -> None:
+        self.request = request
+        self.watch = watch
+
+    def answer(self, fetch: Callable[[Any], Any], dataset: object, collator: object) -> Loaded:
+        load = functools.partial(answer, fetch, dataset, collator, self.request)
+        return self.watch.run(load, makers_of(dataset, collator))

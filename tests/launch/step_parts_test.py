@@ -1,9 +1,11 @@
 """How a loop reads its iterable, a step's metrics, and the patch of Linear. No worker runs here."""
 
+import functools
 import importlib
 import math
 import operator
 import random
+import weakref
 
 import pytest
 from interpreter import PACKAGE
@@ -180,3 +182,63 @@ def test_a_graph_is_cut_alike_in_each_layer(launch_module, torch, size, uses_by_
     assert [end - begin for begin, end in zip(places, places[1:])] == uses_by_segment
     # Only the residual stream crosses a cut between layers.
     assert {cuts[use].target for use in cuts if use.target is operator.mul} <= {"square"}
+
+
+@pytest.fixture
+def compile_reusing(launch_module, torch, monkeypatch):
+    """Compiles in segments of 64 parameters, and notes what is compiled and what is run."""
+    from torch._dynamo.backends import distributed
+
+    events = []
+    copy = distributed.deepcopy_to_fake_tensor
+
+    def compile_segment(graph, examples):
+        events.append("compiled")
+        return torch._dynamo.lookup_backend("aot_eager")(graph, examples)
+
+    def copy_segment(graph, mode):
+        events.append("run")
+        return copy(graph, mode)
+
+    def backend(graph, examples):
+        reusing = launch_module("integrations.equal_segments").ReusingBackend(compile_segment)
+        deferred = functools.partial(reusing.defer_copy, copy_segment)
+        monkeypatch.setattr(distributed, "deepcopy_to_fake_tensor", deferred)
+        return distributed.DDPOptimizer(64 * 4, reusing, 64 * 4).compile_fn(graph, examples)
+
+    torch._dynamo.reset()
+    return functools.partial(torch.compile, backend=backend, dynamic=True), events
+
+
+@pytest.mark.parametrize(
+    ("kind", "runs"), [("stream", 0), ("side result", 0), ("view", 3), ("shared memory", 3)]
+)
+def test_a_reused_segment_is_run_only_if_copies_will_not_do(compile_reusing, torch, kind, runs):
+    def forward(x, weights):
+        kept = []
+        for weight in weights:
+            y = (x @ weight).sin()
+            if kind == "side result":
+                kept.append(y.square())
+            elif kind == "view":
+                kept.append(x.t())
+            elif kind == "shared memory":
+                kept.append(y.t())
+            x = y
+        x = x @ weights[0]
+        return x.sum() + sum(number * each.cos().sum() for number, each in enumerate(kept, 1))
+
+    compile_function, events = compile_reusing
+    weights = [torch.nn.Parameter(torch.randn(8, 8)) for _ in range(4)]
+    compiled = compile_function(forward)
+    for rows in (3, 5):
+        x = torch.randn(rows, 8, requires_grad=True)
+        found = torch.autograd.grad(compiled(x, weights), weights)
+        torch.testing.assert_close(found, torch.autograd.grad(forward(x, weights), weights))
+    assert (events.count("compiled"), events.count("run")) == (2, runs)
+
+
+def test_a_graph_of_one_segment_keeps_no_result(compile_reusing, torch):
+    compiled = compile_reusing[0](lambda x: x.sin())
+    result = weakref.ref(compiled(torch.ones(3)))
+    assert result() is None

@@ -163,7 +163,8 @@ DYNAMO = Dependency(
         "torch._C": "_construct_storage_from_data_pointer _DisableFuncTorch",
         "torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit= "
         "optimize_ddp",
-        "torch._dynamo.backends.distributed": "bucket_has_external_output=",
+        "torch._dynamo.backends.distributed": "bucket_has_external_output= "
+        "deepcopy_to_fake_tensor=",
         "torch._dynamo.backends.distributed:DDPOptimizer": "add_param_args compile_fn",
         "torch._dynamo.guards:GuardBuilder": "TENSOR_MATCH= TENSOR_MATCH(value)",
         "torch._dynamo.output_graph:OutputGraph": "call_user_compiler= self.compiler_fn "

@@ -186,5 +186,10 @@ def _compile_in_segments(
         return all(each in bucket.nodes for each in missing) and bool(has_output(bucket))
 
     DYNAMO.check()
-    with DYNAMO.wrapping("torch._dynamo.backends.distributed:bucket_has_external_output", may_end):
+    module = "torch._dynamo.backends.distributed"
+    with ExitStack() as patches:
+        patches.enter_context(DYNAMO.wrapping(f"{module}:bucket_has_external_output", may_end))
+        if isinstance(segment_backend, ReusingBackend):
+            path = f"{module}:deepcopy_to_fake_tensor"
+            patches.enter_context(DYNAMO.wrapping(path, segment_backend.defer_copy))
         return Splitter(size, segment_backend, size).compile_fn(graph, examples, **options)

@@ -2,7 +2,8 @@
 
 DDPOptimizer turns AOTAutograd's cache off, and tracing takes most of the time that remains with
 Inductor's own cache. Equal segments get the same kernels in any case, so results stay bitwise
-identical.
+identical. DDPOptimizer also runs each segment on fake tensors, to get the next segment's inputs.
+A reused segment skips that run where copies of the first run's results will do.
 """
 
 from __future__ import annotations
@@ -33,12 +34,25 @@ class _CompiledSegment:
         self.metadata = torch._guards.TracingContext.get().fw_metadata
         # DDPOptimizer assumes that a reused segment gives the layouts of eager mode.
         self.has_eager_layouts: bool | None = None
+        self._fake_results: Sequence[Any] = ()
+        self._state_after: Hashable = None
 
     def __call__(self, *arguments: object) -> Any:
         results = self._function(*arguments)
         if self.has_eager_layouts is None:
             self.has_eager_layouts = tuple(map(_layout, results)) == self._eager_layouts
+            if self.has_eager_layouts:  # A graph of one segment is first called with real tensors.
+                self._fake_results = results
+                self._state_after = _state(arguments, results)
         return results
+
+    def copy_results(self, arguments: Sequence[Any]) -> Sequence[Any] | None:
+        """Returns what a run on fake `arguments` would return, or None if only a run can tell.
+
+        Copies will not do if a result is a view of an argument or has gaps, or if the segment
+        changes an argument's layout or the grad mode."""
+        copies = tuple(x.clone() if type(x) is FakeTensor else x for x in self._fake_results)
+        return copies if _state(arguments, copies) == self._state_after else None
 
 
 class ReusingBackend:
@@ -47,12 +61,14 @@ class ReusingBackend:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._segments: dict[Hashable, _CompiledSegment] = {}
+        self.reused: _CompiledSegment | None = None  # the latest segment, if it was known
 
     def __call__(self, graph: GraphModule, examples: Sequence[Any], **options: object) -> Any:
-        key = _signature(graph), tuple(map(_describe_input, examples)), _aliases(examples)
+        results = torch.fx.map_arg(graph.graph.output_node().args[0], _layout_of_node)
+        key = _signature(graph), _describe_all(examples), results
         known = self._segments.get(key)
+        self.reused = None
         if not (known and known.has_eager_layouts):
-            results = torch.fx.map_arg(graph.graph.output_node().args[0], _layout_of_node)
             compiled = self._backend(graph, examples, **options)
             self._segments[key] = _CompiledSegment(compiled, eager_layouts=results)
             return self._segments[key]
@@ -62,7 +78,32 @@ class ReusingBackend:
         context = getattr(torch._guards.TracingContext.get(), "ddp_optimizer_ctx", None)
         if context:
             context.metadata_per_bucket.sort(key=lambda each: each is known.metadata)
+        self.reused = known
         return known
+
+    def defer_copy(self, copy: Callable[..., Any], graph: GraphModule, mode: object) -> _FakeRun:
+        """Wraps DDPOptimizer's `deepcopy_to_fake_tensor`."""
+        return _FakeRun(self, graph, lambda: copy(graph, mode))
+
+
+class _FakeRun:
+    """Stands for the copy of a segment that DDPOptimizer runs if AOTAutograd has not traced it."""
+
+    def __init__(
+        self, backend: ReusingBackend, segment: GraphModule, make_copy: Callable[[], GraphModule]
+    ) -> None:
+        self.graph = segment.graph  # DDPOptimizer logs the graph.
+        self._backend = backend
+        self._make_copy = make_copy
+        # Before the call, DDPOptimizer makes the segment return a tuple in any case.
+        self._returns_tuple = isinstance(self.graph.output_node().args[0], tuple)
+
+    def __call__(self, *arguments: object) -> Any:
+        reused = self._backend.reused
+        results = reused.copy_results(arguments) if reused else None
+        if results is None:
+            results = self._make_copy()(*arguments)
+        return results if self._returns_tuple else results[0]
 
 
 def _signature(graph: GraphModule) -> Hashable:
@@ -79,7 +120,16 @@ def _signature(graph: GraphModule) -> Hashable:
     return tuple(parts)
 
 
-def _describe_input(value: Any) -> Hashable:
+def _state(arguments: Sequence[Any], results: Sequence[Any]) -> Hashable:
+    """Returns all that a segment's run leaves for the later segments."""
+    return _describe_all([*arguments, *results]), torch.is_grad_enabled()
+
+
+def _describe_all(values: Sequence[Any]) -> Hashable:
+    return tuple(map(_describe, values)), _aliases(values)
+
+
+def _describe(value: Any) -> Hashable:
     if not isinstance(value, torch.Tensor):
         return _layout(value)
     is_parameter = isinstance(value, torch.nn.Parameter)

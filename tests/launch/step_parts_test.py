@@ -5,6 +5,7 @@ import importlib
 import math
 import operator
 import random
+import sys
 import weakref
 
 import pytest
@@ -242,3 +243,21 @@ def test_a_graph_of_one_segment_keeps_no_result(compile_reusing, torch):
     compiled = compile_reusing[0](lambda x: x.sin())
     result = weakref.ref(compiled(torch.ones(3)))
     assert result() is None
+
+
+def test_calls_at_any_depth_map_no_memory(launch_module, monkeypatch, tmp_path, capsys):
+    script = tmp_path / "deep.py"
+    script.write_text(
+        "import resource\n"
+        "def descend(depth):\n"
+        "    for _ in range(1000):\n"
+        "        (lambda a, b, c, d, e, f, g, h, i, j: None)(*range(10))\n"
+        "    return depth and descend(depth - 1)\n"
+        "before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt\n"
+        "descend(500)\n"
+        "print(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)\n"
+    )
+    monkeypatch.setattr(sys, "argv", [])
+    launch_module("command").run_on_large_stack([str(script)])
+    # Under plain Python 3.11, each of the 1,000 calls at a chunk's end has a page fault.
+    assert int(capsys.readouterr().out) < 500

@@ -17,6 +17,8 @@ from .main_process.rank_variables import compile_source
 from .preflight import entry_point, package_of
 from .runtime import process
 
+_STACK_SLOTS = 1 << 16
+
 
 def run(command: list[str]) -> None:
     """Runs `command` as the main program, and returns if it ends with status 0.
@@ -33,6 +35,20 @@ def run(command: list[str]) -> None:
     except SystemExit as error:
         if error.code not in (None, 0):
             raise
+
+
+def run_on_large_stack(command: list[str]) -> None:
+    """Calls `run` with room for thousands of frames in one chunk of the interpreter's stack.
+
+    Since 3.11, CPython keeps frames in chunks of 16 KiB. A call past a chunk's end maps a new
+    chunk, and its return unmaps the chunk again, which slows a deep stack such as torch.compile's.
+    A large frame gets a chunk of the next power of two, and its callees use the rest."""
+
+    def large_frame() -> None:
+        run(command)
+
+    large_frame.__code__ = large_frame.__code__.replace(co_stacksize=_STACK_SLOTS)
+    large_frame()
 
 
 def main() -> None:

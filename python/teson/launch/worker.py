@@ -16,7 +16,7 @@ from teson.common import file_events
 from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat, standby
-from .command import run, run_launched_scripts_here
+from .command import run_launched_scripts_here, run_on_large_stack
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
@@ -125,7 +125,7 @@ def main() -> None:
                 json.dumps(worker.settings)
             )
         watch_job_files(command)
-        run(command)
+        run_on_large_stack(command)
         if os.getpid() == worker.pid:  # A child that the script has forked must not end the job.
             _finish()
     except BaseException as error:

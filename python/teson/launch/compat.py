@@ -177,6 +177,7 @@ DYNAMO = Dependency(
         "torch._dynamo.variables.builder:VariableBuilder": "__call__= self.tx",
     },
 )
+SYMPY = Dependency("sympy", "1.13 to 1.14", {"sympy": "simplify="})
 _SAVING = "save_pretrained= push_to_hub="
 PRETRAINED = Dependency(
     "transformers",

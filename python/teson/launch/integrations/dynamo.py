@@ -17,7 +17,7 @@ import torch
 
 from teson.common.imports import collect_garbage_rarely
 from teson.launch import current
-from teson.launch.compat import DYNAMO
+from teson.launch.compat import DYNAMO, SYMPY
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.step.rounds import Version
 from teson.launch.tensor import segments
@@ -49,7 +49,8 @@ def adapt(is_sharded: bool) -> None:
             # Dynamo's error messages use the backend's name.
             output.compiler_fn.__name__ = getattr(backend, "__name__", "")
         try:
-            return original(output, *arguments)
+            with SYMPY.wrapping("sympy:simplify", functools.partial(_simplify_once, {})):
+                return original(output, *arguments)
         finally:
             output.compiler_fn = backend
 
@@ -68,6 +69,17 @@ def _collect_rarely_while_compiling() -> None:
     usual = ExitStack()
     dynamo.on_compile_start(lambda *_: usual.callback(collect_garbage_rarely()))
     dynamo.on_compile_end(lambda *_: usual.close())
+
+
+def _simplify_once(known: dict[Any, Any], simplify: Any, *arguments: Any, **options: Any) -> Any:
+    """Inductor simplifies an index anew for each loop around it, slowly if shapes are dynamic."""
+    import sympy  # type: ignore[import-untyped]
+
+    if options or len(arguments) != 1 or not isinstance(arguments[0], sympy.Expr):
+        return simplify(*arguments, **options)
+    if arguments[0] not in known:
+        known[arguments[0]] = simplify(arguments[0])
+    return known[arguments[0]]
 
 
 def _never_trace(cls: type) -> None:

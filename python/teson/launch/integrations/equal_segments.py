@@ -64,7 +64,7 @@ class ReusingBackend:
         self.reused: _CompiledSegment | None = None  # the latest segment, if it was known
 
     def __call__(self, graph: GraphModule, examples: Sequence[Any], **options: object) -> Any:
-        results = torch.fx.map_arg(graph.graph.output_node().args[0], _layout_of_node)
+        results: Any = torch.fx.map_arg(graph.graph.output_node().args[0], _layout_of_node)
         key = _signature(graph), _describe_all(examples), results
         known = self._segments.get(key)
         self.reused = None

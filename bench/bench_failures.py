@@ -2,9 +2,9 @@
 """Measures the time that one unchanged Trainer script loses to its saves and to the same kills.
 
 Its passes sleep, and its storage takes 50 MB/s. It saves every five minutes, and is killed about as
-often. The sides of a part mostly sleep, so they run together, shifted so that their restarts seldom
-meet. Each restart still slows the others' steps, so `teson launch`, which loses least, has a part
-of its own.
+often. The sides mostly sleep, so they run together, shifted so that their restarts seldom meet.
+Each restart still slows the others' steps a little, which weighs most on the side that loses least.
+The peer is torchrun at its best save interval.
 
 The part `loop` runs a plain DDP loop instead. Under torchrun it saves at its best interval, and
 under Tesón only when `teson.should_save()` is true.
@@ -36,12 +36,10 @@ from harness import TESON  # type: ignore[import-not-found]
 from interpreter import PACKAGE  # type: ignore[import-not-found]
 from launching import ENVIRONMENT, PYTHON, read_lines
 
-PEER = "torchrun"
 PEER_AT_BEST = "torchrun_at_best_interval"
 ASKING = "teson_should_save"
 PARTS = {
-    "torchrun": (PEER, PEER_AT_BEST, "teson_torchrun"),
-    "launch": (PEER, "teson_launch"),
+    "trainer": ("torchrun", PEER_AT_BEST, "teson_torchrun", "teson_launch"),
     "loop": (PEER_AT_BEST, ASKING),
 }
 PASS_SECONDS = 5
@@ -230,11 +228,10 @@ def figures(parts: dict[str, dict[str, Side]]) -> Iterator[dict[str, Any]]:
 
 def figures_of_part(prefix: str, sides: dict[str, Side]) -> Iterator[dict[str, Any]]:
     def beside_peer(name: str, own: float, peer: float) -> Any:
-        found = {OWN: [{"seconds": own}], peer_name: [{"seconds": peer}]}
-        return figure(name, "s", found, "seconds", peer_name, prefix)
+        found = {OWN: [{"seconds": own}], PEER_AT_BEST: [{"seconds": peer}]}
+        return figure(name, "s", found, "seconds", PEER_AT_BEST, prefix)
 
-    peer_name = PEER if PEER in sides else PEER_AT_BEST
-    peer = sides[peer_name]
+    peer = sides[PEER_AT_BEST]
     for name, side in sides.items():
         yield beside_peer(f"{name}.step_s", side.step_seconds, peer.step_seconds)
         yield beside_peer(f"{name}.lost_s_per_kill", side.lost_per_kill(), peer.lost_per_kill())
@@ -245,10 +242,9 @@ def figures_of_part(prefix: str, sides: dict[str, Side]) -> Iterator[dict[str, A
         yield beside_peer(f"{ASKING}.expected_s_per_kill", *expected)
         requested = len(sides[ASKING].own_saves()) - 1
         yield {"name": f"{prefix}.{ASKING}.requested_saves", "value": requested, "unit": ""}
-    if "teson_torchrun" not in sides:
-        return
-    blocking = sides[PEER_AT_BEST].stall_seconds()
-    yield beside_peer("snapshot_stall_s", sides["teson_torchrun"].stall_seconds(), blocking)
+    if "teson_torchrun" in sides:
+        stall = sides["teson_torchrun"].stall_seconds()
+        yield beside_peer("snapshot_stall_s", stall, peer.stall_seconds())
 
 
 def parse_arguments() -> argparse.Namespace:

@@ -24,7 +24,7 @@ sys.path += [str(HERE.parent / "tests/end_to_end"), str(HERE.parent / "tests/sup
 from harness import TESON, Case, Skip  # noqa: E402
 from namespaces import Cluster  # noqa: E402
 
-PEERS = ["ddp", "fsdp2", "fsdp2_compiled", "simple_fsdp", "graph_trainer"]
+PEERS = ["ddp", "fsdp2", "fsdp2_compiled", "simple_fsdp"]
 COMPILED_PEERS = ["fsdp2_compiled", "simple_fsdp"]
 SETTINGS = ["loopback", "one_sequence", "1gbit"]
 OWN, OWN_ON_ONE_HOST = "teson", "teson_on_one_host"

@@ -76,14 +76,6 @@ def simple_fsdp(model, mesh):
     return model, lambda tokens: loss_of(model)(tokens) / RANKS
 
 
-def graph_trainer(model, mesh):
-    """torchtitan's traced step."""
-    import titan
-
-    model = titan.shard(model, mesh)
-    return model, titan.TracedStep(model, loss_of(model), blocks_as_buckets(model), RANKS)
-
-
 def transformers_experts(model, _):
     """Its all-to-all for the experts, and FSDP2 for the rest. Only from_pretrained applies these."""
     from transformers.distributed import DistributedConfig
@@ -96,7 +88,7 @@ def transformers_experts(model, _):
     return model, loss_of(model)
 
 
-FSDP = (fsdp2, fsdp2_compiled, simple_fsdp, graph_trainer)
+FSDP = (fsdp2, fsdp2_compiled, simple_fsdp)
 WAYS = {way.__name__: way for way in (ddp, ddp_small_buckets, *FSDP, transformers_experts)}
 
 

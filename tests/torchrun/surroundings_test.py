@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from interpreter import PYTHON
 from operating import two_hosts
-from torchrunning import DDP, MATCHES, SCRIPTS, TWO, expect, free_port, start
+from torchrunning import DDP, MATCHES, SCRIPTS, TWO, expect, free_port, start, torchrun
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
@@ -312,3 +312,24 @@ def test_a_slow_import_is_not_taken_for_missing_hooks(case):
     script = "import time; time.sleep(65); print('imported')"
     run = expect(start(case, "--no-python", PYTHON, "-c", script), 0, "imported")
     assert "our hooks" not in run.text()
+
+
+TRACERS = {
+    "jit": "torch.jit.trace(net[0], x).graph",
+    "fx": "torch.fx.symbolic_trace(net).graph",
+    "export": "torch.export.export(net, (x,)).graph",
+    "make_fx": "torch.fx.experimental.proxy_tensor.make_fx(net[0])(x).graph",
+    "vmap": "torch.vmap(net[0])(x).sum().item()",
+    "grad": "torch.func.grad(lambda x: net[0](x).sum())(x).sum().item()",
+}
+
+
+@pytest.mark.parametrize("tracer", TRACERS)
+def test_tracers_and_transforms_see_no_hook(case, edited, tracer):
+    line = f"    if step == 2: open(f'{{out}}/{{rank}}', 'w').write(str({TRACERS[tracer]}))\n"
+    script = edited({STRIKE: line})
+    torchrun(case, *TWO, script[0], "plain")
+    run = expect(start(case, *TWO, *script), 0)
+    assert "Warning" not in run.text() and not warnings_of(run), run.text()
+    own, plain = ((case.folder / name / "0").read_text() for name in ("out", "plain"))
+    assert re.sub(r"%\d+", "%", own) == re.sub(r"%\d+", "%", plain)

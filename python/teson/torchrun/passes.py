@@ -32,11 +32,15 @@ _STEADY_UPDATES = 64
 
 
 def observer(link: Link, function: Callable[..., None]) -> Callable[..., None]:
-    """Wraps a hook, so that torch.compile and CUDA graphs skip it, and its errors only warn."""
+    """Wraps a hook, so that its errors only warn.
+
+    torch.compile, CUDA graphs, torch.jit.trace and the transforms of torch.func skip the hook.
+    """
     import torch
 
     def observe(*arguments: Any) -> None:
-        if not is_capturing():
+        is_traced = torch._C._is_tracing() or torch._C._are_functorch_transforms_active()
+        if not (is_traced or is_capturing()):
             link.guarded(function, *arguments)
 
     return torch._disable_dynamo(observe) if hasattr(torch, "_disable_dynamo") else observe

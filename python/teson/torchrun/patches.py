@@ -14,7 +14,7 @@ STEPS = Dependency(
     "torch",
     "2.3 to 2.16",
     {
-        "torch._C": "_current_graph_task_id",
+        "torch._C": "_current_graph_task_id _is_tracing _are_functorch_transforms_active",
         "torch.autograd": "backward=",
         "torch.nn:Module": "__call__= load_state_dict=",
         "torch.optim:Optimizer": "__init__=",

@@ -3,7 +3,7 @@
 import pytest
 from harness import wait_until
 from interpreter import PACKAGE, PYTHON
-from torchrunning import LIBRARIES, SCRIPTS, TWO, expect, start
+from torchrunning import DDP, LIBRARIES, SCRIPTS, TWO, expect, start
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
@@ -59,6 +59,12 @@ def test_a_stop_right_after_the_decision_to_undo_leaves_the_save_in_place(case):
 def test_the_summary_counts_a_restart_from_step_0_that_is_stopped(case):
     summary = stop_when_training_again(case, run_with(case, "dies_early")).summary()
     assert (summary["steps"], summary["steps_lost"]) == (5, 14)
+
+
+def test_the_steps_of_attempts_that_fail_during_their_resume_check_are_named(case):
+    run = start(case, *TWO, "--snapshots=off", DDP, "out", FAULTS="raise:4 raise:4 raise:4")
+    text = expect(run, 1, "3 attempts failed").text()
+    assert text.count("the summary leaves out this attempt's 3 steps") == 2, text
 
 
 def test_a_script_whose_first_save_was_torn_is_asked_to_save_after_the_restart(case):

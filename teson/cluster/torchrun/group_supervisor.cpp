@@ -460,11 +460,16 @@ void GroupSupervisor::check_resume_at_end(bool has_finished) {
       is_stop && resumption_.has_nothing_to_load() && !history_.may_have_saved();
   if (has_finished || has_trained || has_started_anew || landing.kind <= Landing::Kind::unchecked)
     return check_resume();
-  if (is_stop)
+  if (is_stop) {
     run_.journal.warning(fmt::format(
         "the stop has come before the end of the resume check, so the summary leaves out this "
         "attempt's {} steps, and any files that it has replaced are put back. So far: {}",
         progress().count(), landing.text));
+  } else {
+    run_.journal.show(fmt::format(
+        "the summary leaves out this attempt's {} steps, since its resume check had not ended",
+        progress().count()));
+  }
 }
 
 // Decides what follows the attempt. on_attempt_end acts on the decision once the nodes have settled

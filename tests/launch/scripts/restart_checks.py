@@ -9,6 +9,7 @@ import shutil
 import sys
 import tempfile
 import threading
+from importlib.metadata import version
 
 import generated
 import torch
@@ -573,6 +574,8 @@ def missing_names():
     for each in (*vars(compat).values(), *compat.RANKS):
         if each is compat.TORCH_GPU and not torch.backends.cuda.is_built():
             continue  # Workers on the mock GPUs check it.
+        if each is compat.VLLM_ENGINE and version("trl").startswith("1.20."):
+            continue  # The tests on the mock GPUs also run TRL 1.21.
         if isinstance(each, compat.Dependency) and each.package not in optional:
             each.check()
     for owner, name, *parts in (

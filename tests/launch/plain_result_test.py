@@ -112,6 +112,31 @@ for n in job.steps(range(12)):
 
 
 @pytest.mark.forks("torch")
+def test_an_abandoned_loader_may_be_collected_while_the_loaders_are_saved(case):
+    code = """
+import gc
+gc.disable()
+class Collecting(torch.utils.data.DataLoader):
+    def __getattribute__(self, name):
+        if name == "generator":
+            gc.collect()
+        return super().__getattribute__(name)
+loader = Collecting(range(8))
+total = sum(loader).item()
+for _ in job.steps(range(4)):
+    step()
+    cycle = [torch.utils.data.DataLoader(range(4))]
+    total += sum(cycle[0]).item()
+    cycle.append(cycle)
+    del cycle
+print("RESULT", total)
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    run = launch(case, "run", ["a.py"], sets=["checkpoint.every=1"])
+    assert result_in(run.text()) == [28 + 4 * 6] and not run.summary()["failures"], run.text()
+
+
+@pytest.mark.forks("torch")
 def test_a_state_dict_may_know_parameters_by_their_addresses(case):
     code = """
 class Sums:

@@ -276,8 +276,12 @@ def _repeat_iterators(found: list[Variable], saved: StateDict) -> list[str]:
     return [path for path, each in taped.items() if each.last_stamp() != stamps[path]]
 
 
-def _journals() -> list[LoaderJournal]:
-    return [each for each in journals.values() if each.loader() is not None]
+def _journals() -> Iterator[LoaderJournal]:
+    """Keeps each journal's loader alive during its turn, since a loader may be cyclic garbage."""
+    for journal in list(journals.values()):
+        loader = journal.loader()
+        if loader is not None:
+            yield journal
 
 
 def without_count(iterable: Iterable[Any]) -> Any:

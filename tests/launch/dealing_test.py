@@ -78,6 +78,14 @@ def test_data_with_state_is_loaded_by_every_worker(case, kinds, cause):
     assert any("loads every batch, since" in each and cause in each for each in notices(run))
 
 
+def test_a_subclass_of_dataloader_resumes_within_an_epoch(case):
+    command = [TRAINER, "subclass"]
+    launch(case, "run", command, options=["--steps=3"])
+    run = launch(case, "run", command, **KILL)
+    assert_close(result_in(run.text()), result_in(plain(case, command)))
+    assert "the batches come from a Loader" in run.text(), run.text()
+
+
 @pytest.mark.parametrize("kind", ["unrepeatable", "flaky"])
 def test_unrepeatable_data_trains_on_with_one_warning(case, kind):
     command = [TRAINER, kind, "metered"]

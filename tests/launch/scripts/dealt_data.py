@@ -100,6 +100,17 @@ class Model(torch.nn.Sequential):
         return {"loss": total / (num_items_in_batch or labels.numel()), "logits": logits}
 
 
+class Loader(torch.utils.data.DataLoader):
+    pass
+
+
+class OwnLoaders(transformers.Trainer):
+    """Accelerate skips this loader's batches by making a plain DataLoader."""
+
+    def get_train_dataloader(self):
+        return Loader(self.train_dataset, batch_size=4, collate_fn=self.data_collator)
+
+
 def count_correct(prediction):
     return {"correct": int((prediction.predictions.argmax(-1) == prediction.label_ids).sum())}
 
@@ -122,7 +133,7 @@ arguments = transformers.TrainingArguments(
     report_to="none",
     use_cpu="gpu" not in kinds,
 )
-trainer = transformers.Trainer(
+trainer = (OwnLoaders if "subclass" in kinds else transformers.Trainer)(
     Model(torch.nn.Embedding(16, 8), torch.nn.Linear(8, 16)),
     arguments,
     collator,

@@ -80,7 +80,7 @@ class Dealer:
         if not self._runner.may_deal():
             yield from loader
             return
-        if obstacle := _obstacle(loader, step_size):
+        if obstacle := obstacle_of(loader, step_size):
             self.explain(obstacle, of_evaluation=not step_size)
             yield from loader
             return
@@ -382,7 +382,7 @@ def _read_ahead(batches: list[DeferredBatch]) -> DeferredBatch | None:
     return latest if latest and latest.position == batches[-1].position + 1 else None
 
 
-def _obstacle(loader: Any, step_size: int | None) -> str:
+def obstacle_of(loader: Any, step_size: int | None) -> str:
     """Returns why a loader cannot be dealt, whatever its data, or ""."""
     is_stream = isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset)
     prepared = ("DataLoaderShard", "DataLoaderDispatcher") if is_stream else ("DataLoaderShard",)

@@ -144,6 +144,11 @@ class DealtLoader(_Wrapper):
         return self._read(self._wrapped)
 
 
+def unwrapped(loader: Any) -> Any:
+    """Returns the loader that `deal_batches` would hand to its `read`."""
+    return loader._wrapped if isinstance(loader, RereadLoader) else loader
+
+
 def deal_batches(loader: Any, read: Callable[[Any], Iterator[Any]]) -> Any:
     """Returns a loader whose batches come through `read`."""
     if not isinstance(loader, RereadLoader):

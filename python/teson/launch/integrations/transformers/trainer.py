@@ -11,6 +11,7 @@ import torch
 
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.data.dealing.batches import DeferredBatch, loaded
+from teson.launch.data.dealing.dealer import obstacle_of
 from teson.launch.integrations import MixinBase, files
 from teson.launch.main_process.turns import key_of
 from teson.launch.state.values import as_data
@@ -24,6 +25,7 @@ from .data import (
     seed_batches,
     seeded_dataset,
     skip_batches,
+    unwrapped,
 )
 from .losses import Losses
 from .mixed_precision import bf16_activations
@@ -96,13 +98,16 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         is_first = epoch == arguments["epochs_trained"]
         run.batches = arguments["steps_trained_in_current_epoch"] if is_first else 0
         dealer = current.runner().dealer
-        if obstacle := self._teson_obstacle(dealt.TRAINING_METHODS, "training_step"):
+        step_size = self.args.gradient_accumulation_steps
+        obstacle = self._teson_obstacle(dealt.TRAINING_METHODS, "training_step")
+        # The loader that skips batches after a restart may be of another class than this one.
+        if obstacle := obstacle or obstacle_of(unwrapped(loader), step_size):
             dealer.explain(obstacle)
         else:
             read = functools.partial(
                 dealer.read,
                 site=("training", run.place),
-                step_size=self.args.gradient_accumulation_steps,
+                step_size=step_size,
                 is_seeded=True,
                 others={"state": self.state},
                 epoch=epoch,

@@ -85,6 +85,8 @@ list(APPEND seeds 270104300676)
 list(APPEND seeds 913)
 # An earlier session has remembered all hosts as bad, and only some of them are.
 list(APPEND seeds 7471140)
+# A worker spins right after a first step that blocking connections have made long.
+list(APPEND seeds 270105010902)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

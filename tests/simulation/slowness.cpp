@@ -31,9 +31,12 @@ bool Slowness::may_end_run(std::size_t hangs) const {
 
 // Each is twice as long as the one before.
 Duration Slowness::long_waits(std::size_t hangs) const {
-  constexpr int blocking_calls_max = 20;
-  return ((1 << hangs) - (step ? 0 : 1)) * quorum::Bounds().long_wait() +
-         (fabric ? blocking_calls_max * fabric->call_max() : Duration());
+  return ((1 << hangs) - (step ? 0 : 1)) * quorum::Bounds().long_wait() + blocking_calls();
+}
+
+Duration Slowness::blocking_calls() const {
+  constexpr int calls_max = 20;
+  return fabric ? calls_max * fabric->call_max() : Duration();
 }
 
 std::optional<std::string> Slowness::check(const job::Config& config) const {

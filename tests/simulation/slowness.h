@@ -28,6 +28,8 @@ struct Slowness {
   bool may_end_run(std::size_t hangs) const;
   /// The time that the lighthouse may spend on them, on the slow step and on connections.
   Duration long_waits(std::size_t hangs) const;
+  /// An upper bound on the time that a run spends in blocking calls of its `fabric`.
+  Duration blocking_calls() const;
   /// What is wrong with a finished run to which nothing else has happened.
   std::optional<std::string> check(const job::Config& config) const;
 

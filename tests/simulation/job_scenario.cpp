@@ -99,10 +99,7 @@ void JobScenario::run() {
     is_large_ ? count_traffic() : disturb();
   heal();
   may_fail_ |= slow_.may_end_run(hanging_.size());
-  // The lighthouse waits 120 usual steps for a busy worker. If that worker spins in the second step,
-  // the usual step is the first, which includes the blocking connections.
-  const Duration spin = spins ? 120 * slow_.blocking_calls() : Duration();
-  const Instant limit = now() + finish_max + slow_.long_waits(hanging_.size()) + spin +
+  const Instant limit = now() + finish_max + slow_.long_waits(hanging_.size(), spins) +
                         (script_ ? 3 * ScriptedJob::hang : Duration());
   while (!end_ && now() < limit) {
     keep_going();

@@ -30,13 +30,13 @@ bool Slowness::may_end_run(std::size_t hangs) const {
 }
 
 // Each is twice as long as the one before.
-Duration Slowness::long_waits(std::size_t hangs) const {
-  return ((1 << hangs) - (step ? 0 : 1)) * quorum::Bounds().long_wait() + blocking_calls();
-}
-
-Duration Slowness::blocking_calls() const {
-  constexpr int calls_max = 20;
-  return fabric ? calls_max * fabric->call_max() : Duration();
+Duration Slowness::long_waits(std::size_t hangs, bool spins) const {
+  constexpr int blocking_calls_max = 20;
+  const Duration blocking = fabric ? blocking_calls_max * fabric->call_max() : Duration();
+  // The lighthouse waits 120 usual steps for a busy worker. If that worker spins in the second
+  // step, the usual step is the first, which includes the blocking connections.
+  const Duration spin = spins ? 120 * blocking : Duration();
+  return ((1 << hangs) - (step ? 0 : 1)) * quorum::Bounds().long_wait() + blocking + spin;
 }
 
 std::optional<std::string> Slowness::check(const job::Config& config) const {

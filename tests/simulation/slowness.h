@@ -26,10 +26,9 @@ struct Slowness {
   void delay(std::uint64_t steps, std::uint64_t lane) const;
   /// Whether so many real hangs, and the slow step, can be all the tries that a step gets.
   bool may_end_run(std::size_t hangs) const;
-  /// The time that the lighthouse may spend on them, on the slow step and on connections.
-  Duration long_waits(std::size_t hangs) const;
-  /// An upper bound on the time that a run spends in blocking calls of its `fabric`.
-  Duration blocking_calls() const;
+  /// The time that the lighthouse may spend on them, on the slow step and on connections, and on a
+  /// worker that `spins`.
+  Duration long_waits(std::size_t hangs, bool spins) const;
   /// What is wrong with a finished run to which nothing else has happened.
   std::optional<std::string> check(const job::Config& config) const;
 

@@ -22,8 +22,9 @@ import torch
 import teson
 from teson.actor import Actor, endpoint, this_host
 
-CALLS, TENSORS, STEPS = (500, 20, 20) if "--quick" in sys.argv else (3000, 100, 60)
+CALLS, TENSORS, TRIALS = (500, 20, 1) if "--quick" in sys.argv else (3000, 100, 9)
 REPEATS = 3
+STEPS = 16
 OPTIONS = ["--set=train.device=cpu", "--set=cluster.heartbeat_ms=1000"]
 
 
@@ -103,8 +104,17 @@ def launched_loop() -> None:
     print("median step", median_step(times))
 
 
-def launched_step_seconds(folder: str) -> float:
-    command = [str(teson.PROGRAM), "launch", "--replicas=2", f"--run-dir={folder}/script", *OPTIONS]
+def called_step_seconds(learner: Any) -> float:
+    items = microbatches()
+    times = []
+    for _ in range(STEPS):
+        learner.update.call_one(items).get()
+        times.append(time.perf_counter())
+    return median_step(times)
+
+
+def launched_step_seconds(run_dir: str) -> float:
+    command = [str(teson.PROGRAM), "launch", "--replicas=2", f"--run-dir={run_dir}", *OPTIONS]
     command += [__file__, "--loop", *sys.argv[1:]]
     environment = os.environ | {"TESON_PYTHON": sys.executable}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
@@ -113,6 +123,19 @@ def launched_step_seconds(folder: str) -> float:
 
 def report(name: str, value: float, unit: str) -> None:
     print(json.dumps({"name": f"replicated.{name}", "value": value, "unit": unit}), flush=True)
+
+
+def report_throughput(learner: Any, folder: str) -> None:
+    """The sides take turns, because the machine's speed drifts."""
+    trials = [
+        (called_step_seconds(learner), launched_step_seconds(f"{folder}/script{trial}"))
+        for trial in range(TRIALS)
+    ]
+    ratios = [launched / called for called, launched in trials]
+    report("step.p50_ms", statistics.median(called for called, _ in trials) * 1e3, "ms")
+    report("throughput.of_script", statistics.median(ratios), "ratio")
+    report("throughput.of_script.min", min(ratios), "ratio")
+    report("throughput.of_script.max", max(ratios), "ratio")
 
 
 def main(folder: str) -> None:
@@ -132,14 +155,8 @@ def main(folder: str) -> None:
     replicated_ms = cpu_ms(lambda: learner.last.call_one(tensor), TENSORS)
     report("10_mb_call.cpu_ms", replicated_ms, "ms")
     report("10_mb_call.of_ordinary", replicated_ms / ordinary_ms, "ratio")
-    items = microbatches()
-    times = []
-    for _ in range(STEPS):
-        learner.update.call_one(items).get()
-        times.append(time.perf_counter())
+    report_throughput(learner, folder)
     learner.stop().get()
-    report("step.p50_ms", median_step(times) * 1e3, "ms")
-    report("throughput.of_script", launched_step_seconds(folder) / median_step(times), "ratio")
 
 
 if __name__ == "__main__":

@@ -74,7 +74,8 @@ def drop_training_traffic(cluster, host):
 def test_the_host_with_the_bad_link_is_replaced(case, rank, fault, timeout):
     (case.folder / "hold").touch()
     with Cluster(7, case.folder) as cluster:
-        run = start_with_a_spare(case, cluster, ASYNCHRONOUS, timeout)
+        # Without `--resume`, Tesón would leave a deadlock to the script's timeout of 30 minutes.
+        run = start_with_a_spare(case, cluster, "--resume=flag", ASYNCHRONOUS, timeout)
         run.wait_step(14, 600)
         hosts = hosts_by_rank(run, 0)
         assert hosts == sorted(hosts) and len(hosts) == 6, run.text()

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from typing import Any, Callable
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "build/release/python"))
@@ -26,6 +27,7 @@ CALLS, TENSORS, TRIALS = (500, 20, 1) if "--quick" in sys.argv else (3000, 100, 
 REPEATS = 3
 STEPS = 16
 OPTIONS = ["--set=train.device=cpu", "--set=cluster.heartbeat_ms=1000"]
+Figure = tuple[str, float, str]  # name, value and unit
 
 
 class Learner(Actor):
@@ -121,47 +123,52 @@ def launched_step_seconds(run_dir: str) -> float:
     return float((done.stdout + done.stderr).partition("median step")[2].split()[0])
 
 
-def report(name: str, value: float, unit: str) -> None:
-    print(json.dumps({"name": f"replicated.{name}", "value": value, "unit": unit}), flush=True)
-
-
-def report_throughput(learner: Any, folder: str) -> None:
+def throughput(learner: Any, folder: str) -> Iterator[Figure]:
     """The sides take turns, because the machine's speed drifts."""
     trials = [
         (called_step_seconds(learner), launched_step_seconds(f"{folder}/script{trial}"))
         for trial in range(TRIALS)
     ]
     ratios = [launched / called for called, launched in trials]
-    report("step.p50_ms", statistics.median(called for called, _ in trials) * 1e3, "ms")
-    report("throughput.of_script", statistics.median(ratios), "ratio")
-    report("throughput.of_script.min", min(ratios), "ratio")
-    report("throughput.of_script.max", max(ratios), "ratio")
+    yield "step.p50_ms", statistics.median(called for called, _ in trials) * 1e3, "ms"
+    yield "throughput.of_script", statistics.median(ratios), "ratio"
+    yield "throughput.of_script.min", min(ratios), "ratio"
+    yield "throughput.of_script.max", max(ratios), "ratio"
 
 
-def main(folder: str) -> None:
+def figures(folder: str) -> Iterator[Figure]:
     os.environ.update(TESON_ACTOR_DIR=f"{folder}/actors", OMP_NUM_THREADS="1")
     tensor = torch.zeros(2_500_000)
     procs = this_host().spawn_procs()
     ordinary = procs.spawn("ordinary", Learner)
-    report("ordinary_empty_call.cpu_ms", cpu_ms(ordinary.nothing.call_one, CALLS), "ms")
+    yield "ordinary_empty_call.cpu_ms", cpu_ms(ordinary.nothing.call_one, CALLS), "ms"
     ordinary_ms = cpu_ms(lambda: ordinary.last.call_one(tensor), TENSORS)
-    report("ordinary_10_mb_call.cpu_ms", ordinary_ms, "ms")
+    yield "ordinary_10_mb_call.cpu_ms", ordinary_ms, "ms"
     procs.stop().get()
 
     learner = this_host().spawn_replicated(
         "learner", Learner, run_dir=f"{folder}/actor", replicas=2, options=OPTIONS
     )
-    report("empty_call.cpu_ms", cpu_ms(learner.nothing.call_one, CALLS), "ms")
+    yield "empty_call.cpu_ms", cpu_ms(learner.nothing.call_one, CALLS), "ms"
     replicated_ms = cpu_ms(lambda: learner.last.call_one(tensor), TENSORS)
-    report("10_mb_call.cpu_ms", replicated_ms, "ms")
-    report("10_mb_call.of_ordinary", replicated_ms / ordinary_ms, "ratio")
-    report_throughput(learner, folder)
+    yield "10_mb_call.cpu_ms", replicated_ms, "ms"
+    yield "10_mb_call.of_ordinary", replicated_ms / ordinary_ms, "ratio"
+    yield from throughput(learner, folder)
     learner.stop().get()
+
+
+def main() -> None:
+    # Actors print to this program's stdout, where tools/bench expects only figures.
+    results = os.fdopen(os.dup(sys.stdout.fileno()), "w")
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    with results, tempfile.TemporaryDirectory(prefix="teson-bench-") as folder:
+        for name, value, unit in figures(folder):
+            line = {"name": f"replicated.{name}", "value": value, "unit": unit}
+            print(json.dumps(line), file=results, flush=True)
 
 
 if __name__ == "__main__":
     if "--loop" in sys.argv:
         launched_loop()
     else:
-        with tempfile.TemporaryDirectory(prefix="teson-bench-") as temporary:
-            main(temporary)
+        main()

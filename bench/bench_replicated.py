@@ -117,7 +117,7 @@ def called_step_seconds(learner: Any) -> float:
 
 def launched_step_seconds(run_dir: str) -> float:
     command = [str(teson.PROGRAM), "launch", "--replicas=2", f"--run-dir={run_dir}", *OPTIONS]
-    command += [__file__, "--loop", *sys.argv[1:]]
+    command += [__file__, "--loop"]
     environment = os.environ | {"TESON_PYTHON": sys.executable}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     return float((done.stdout + done.stderr).partition("median step")[2].split()[0])

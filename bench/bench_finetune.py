@@ -97,8 +97,8 @@ class Bench:
         (folder / "sft.toml").write_text(SFT.format(**job) + lora)
         began = time.monotonic()
         if side == OWN:
-            peak = self._run(TESON.resolve(), "train", "sft.toml", "--run-dir", "run")
-            self._run(TESON.resolve(), "export", "run", "saved")
+            peak = self._run(TESON, "train", "sft.toml", "--run-dir", "run")
+            self._run(TESON, "export", "run", "saved")
         else:
             peak = self._run(PYTHON, SCRIPT, "train", json.dumps(job), "saved")
         seconds = time.monotonic() - began
@@ -113,7 +113,7 @@ class Bench:
         config.with_suffix(".py").write_text(LOADING_MODULE)
         options = {"config": config, "env": {"LOADING_SECONDS": str(loading_seconds)}}
         name = f"loading-{len(self.case.runs)}"
-        run = self.case.train(name, seconds=900, program=TESON.resolve(), **options)
+        run = self.case.train(name, seconds=900, **options)
         seconds = [line["seconds"] for line in run.lines("metrics.jsonl")]
         return float(statistics.mean(seconds[-100:]))
 

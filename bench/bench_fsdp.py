@@ -101,7 +101,7 @@ class Bench:
         sets += self.layout
         name = f"run-{len(self.case.runs)}"
         began = time.monotonic()
-        run = self.case.start(name, config=self.job, program=TESON.resolve(), sets=sets, **where)
+        run = self.case.start(name, config=self.job, sets=sets, **where)
         metrics, export_peak = run.folder / "metrics.jsonl", 0
         while run.process.poll() is None and not (metrics.exists() and metrics.stat().st_size):
             export_peak = max(export_peak, python_peak(run.process.pid))

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent / "tests" / "end_to_end"), str(HERE / "peers" / "torchft")]
-from harness import ENDLESS, TESON, Case  # type: ignore[import-not-found]  # noqa: E402
+from harness import ENDLESS, Case  # type: ignore[import-not-found]  # noqa: E402
 from job import Job  # type: ignore[import-not-found]  # noqa: E402
 
 WIDTH, LAYERS, HEADS, FEED_FORWARD, SEQUENCES, LENGTH = 512, 8, 8, 1536, 4, 64
@@ -57,7 +57,7 @@ def teson() -> Iterator[Side]:
     seen: list[Commit] = []
     with tempfile.TemporaryDirectory(prefix="teson-bench-") as folder:
         case = Case(pathlib.Path(folder))
-        run = case.start(sets=[*ENDLESS, *keys], program=TESON.resolve())
+        run = case.start(sets=[*ENDLESS, *keys])
         metrics = run.folder / "metrics.jsonl"
         size = 0
 

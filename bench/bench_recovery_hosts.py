@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "tests" / "end_to_end"))
 from chain import events  # type: ignore[import-not-found]
-from harness import ENDLESS, TESON, Case, Skip  # type: ignore[import-not-found]
+from harness import ENDLESS, Case, Skip  # type: ignore[import-not-found]
 from namespaces import Cluster
 
 STATE_BYTES, GRADIENT_BYTES = 12, 4  # per parameter
@@ -78,7 +78,7 @@ def worker_on(cluster: Any, host: str) -> int:
 
 
 def steps_alone(case: Any, setting: Setting, steps: int) -> float:
-    run = case.start("alone", sets=[*setting.keys(), "cluster.replicas=1"], program=TESON.resolve())
+    run = case.start("alone", sets=[*setting.keys(), "cluster.replicas=1"])
     commits = Commits(run)
     commits.wait(1 + steps)
     run.process.kill()
@@ -93,7 +93,6 @@ def measure(case: Any, setting: Setting, steps: int, kill_at: float) -> dict[str
         run = case.start(
             sets=setting.keys(),
             arguments=["--hosts", ",".join(cluster.hosts)],
-            program=TESON.resolve(),
             prefix=cluster.on_near(),
             env={"TESON_SSH": str(cluster.ssh)},
         )

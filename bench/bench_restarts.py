@@ -35,7 +35,7 @@ from launching import ENVIRONMENT, PYTHON
 
 STAGES = 16
 SHARDS = 216
-OURS = [TESON.resolve(), "torchrun", "--run-dir=run", "--set=cluster.heartbeat_ms=1000"]
+OURS = [TESON, "torchrun", "--run-dir=run", "--set=cluster.heartbeat_ms=1000"]
 TORCHRUN = [PYTHON, "-m", "torch.distributed.run"]
 
 

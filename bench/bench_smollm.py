@@ -131,7 +131,7 @@ class OwnRun:
         **launch: Any,
     ) -> None:
         name = f"run-{len(case.runs):03}"  # processes are found by it, so none may begin another
-        self.run = case.start(name, config, sets, program=TESON.resolve(), **launch)
+        self.run = case.start(name, config, sets, **launch)
         stack.callback(self.run.signal_all, signal.SIGKILL)
         self.metrics = self.run.folder / "metrics.jsonl"
         self.steps = 0

@@ -14,7 +14,7 @@ import tempfile
 
 sys.path.append(str(pathlib.Path(__file__).parent.parent / "tests/end_to_end"))
 from chain import events  # noqa: E402
-from harness import TESON, Case  # noqa: E402
+from harness import Case  # noqa: E402
 
 MINUTES = 5
 # The learning rate must not depend on how many steps there will be.
@@ -26,7 +26,7 @@ POINTS = 300
 
 
 def train(case, replicas):
-    run = case.train(f"faults-{replicas}", program=TESON.resolve(), seconds=60 * (MINUTES + 10), inject=FAULTS,
+    run = case.train(f"faults-{replicas}", seconds=60 * (MINUTES + 10), inject=FAULTS,
                      sets=[*SETS, f"cluster.replicas={replicas}"], arguments=["--steps", "1000000", "--time", f"{MINUTES}m"])
     summary = run.summary()
     failures = summary["failures"]
@@ -45,7 +45,7 @@ def losses(run):
 
 def compare(case, runs):
     steps = max(run.summary()["steps"] for run in runs)
-    plain = losses(case.train("plain", program=TESON.resolve(), seconds=60 * 60, sets=[*SETS, "cluster.replicas=4", f"train.steps={steps}"]))
+    plain = losses(case.train("plain", seconds=60 * 60, sets=[*SETS, "cluster.replicas=4", f"train.steps={steps}"]))
     for run in runs:
         found = losses(run)
         assert found == plain[:len(found)], run.folder

@@ -18,7 +18,7 @@ import tempfile
 import time
 import traceback
 
-TESON = pathlib.Path(os.environ.get("TESON", "build/release/bin/teson"))
+TESON = pathlib.Path(os.environ.get("TESON", "build/release/bin/teson")).absolute()
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 TINY = SOURCE / "configs" / "tiny.toml"
 

@@ -29,7 +29,7 @@ CHECKS = {
         state.bulk:UnchangedData.drop_changed""",
     "side effects": """step.side_effects:SideEffects.item step.side_effects:SideEffects.finish
         state.isolation:ItemIsolation.item state.registry:StateRegistry.index
-        runtime.appends:Appends.end_stretch""",
+        files.appends:Appends.end_stretch""",
     "comparison": """state.comparison:ComparedState.__init__ step.rounds:Round.item_digests
         state.comparison:ComparedState.tensor_digests state.registry:StateRegistry.fingerprint""",
 }

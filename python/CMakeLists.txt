@@ -44,10 +44,10 @@ target_link_libraries(teson_python_actors PRIVATE teson_cluster nlohmann_json::n
 set_target_properties(teson_python_actors PROPERTIES PREFIX "" OUTPUT_NAME actors LIBRARY_OUTPUT_DIRECTORY ${package}/teson CXX_VISIBILITY_PRESET hidden)
 target_link_options(teson_python_actors PRIVATE -Wl,--exclude-libs,ALL)
 
-file(STRINGS teson/prepare/requirements.txt requirements)
+file(STRINGS teson/training/prepare/requirements.txt requirements)
 list(TRANSFORM requirements REPLACE ">=.*" "")  # as in tools/package_metadata.py
 list(JOIN requirements "\", \"" requirements)
-file(STRINGS teson/hf/requirements.txt hf_requirements)
+file(STRINGS teson/training/hf/requirements.txt hf_requirements)
 list(JOIN hf_requirements "\", \"" hf_requirements)
 configure_file(pyproject.toml.in ${package}/pyproject.toml @ONLY)
 

@@ -1,4 +1,4 @@
-// A job's steps in the calling process, for teson/debug.py. Sampler, engine, lane tree and
+// A job's steps in the calling process, for teson/training/debug.py. Sampler, engine, lane tree and
 // optimizer are a worker's; there are no peers, votes or checkpoints.
 #include <cstddef>
 #include <cstdint>

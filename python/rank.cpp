@@ -1,4 +1,4 @@
-// A rank whose model or batches are Python's: the libraries that teson/worker.py loads with ctypes.
+// A rank whose model or batches are Python's: the libraries that training/worker.py loads.
 // rank.so links no libtorch, so it works beside any. The step loop runs without Python's lock,
 // which each call of `Module` takes.
 #include "teson/worker/rank.h"

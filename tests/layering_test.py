@@ -77,7 +77,7 @@ def faults_of(path, includers):
 
 
 def python_imports(path, package, modules):
-    """Those of `modules` that a file imports, also in functions and under TYPE_CHECKING."""
+    """Those of `modules` that a file imports, also in functions, under TYPE_CHECKING and through importlib."""
     for node in ast.walk(ast.parse(path.read_bytes())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in modules)
@@ -86,6 +86,8 @@ def python_imports(path, package, modules):
             source = ".".join(filter(None, (*above, node.module)))
             for alias in node.names:
                 yield from [m for m in (f"{source}.{alias.name}", source) if m in modules][:1]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("import_module", "__import__")):
+            yield from (each.value for each in ast.walk(node) if isinstance(each, ast.Constant) and each.value in modules)
 
 
 def python_cycles(top):

@@ -16,8 +16,8 @@ RUN apt-get update && \
 
 # The libraries come before the wheel, so that their layer outlasts a change to Tesón.
 COPY get-torch torch_wheel.py /opt/teson/
-COPY python/teson/prepare/requirements.txt /opt/teson/python/teson/prepare/
-COPY python/teson/hf/requirements.txt /opt/teson/python/teson/hf/
+COPY python/teson/training/prepare/requirements.txt /opt/teson/python/teson/training/prepare/
+COPY python/teson/training/hf/requirements.txt /opt/teson/python/teson/training/hf/
 # For torch's CPU or ROCm build, or another CUDA version: --build-arg TESON_TORCH_INDEX=URL
 ARG TESON_TORCH_INDEX
 # To keep the base's Python, its libraries and its torch, which must be the archive's release: --build-arg PYTHON=python3
@@ -25,7 +25,7 @@ ARG PYTHON
 # Our own environment gets the releases that tools/setup installs for the tests.
 RUN cd /opt/teson && export PIP_NO_CACHE_DIR=1 && ./get-torch $PYTHON && \
     if [ -n "$PYTHON" ]; then libraries=trl; else libraries="transformers==5.27.1 peft==0.22.0 trl==1.20.0"; fi && \
-    ${PYTHON:-venv/bin/python} -m pip install -r python/teson/prepare/requirements.txt -r python/teson/hf/requirements.txt $libraries && \
+    ${PYTHON:-venv/bin/python} -m pip install -r python/teson/training/prepare/requirements.txt -r python/teson/training/hf/requirements.txt $libraries && \
     rm -r get-torch torch_wheel.py python torch
 
 COPY configs /opt/teson/configs

@@ -34,6 +34,18 @@ def git(root: Path, *words: str, index: Path | None = None) -> str:
     return subprocess.check_output(["git", *words], cwd=root, env=environment, text=True)
 
 
+def moved_files(root: Path, baseline: str) -> set[str]:
+    """Returns where commits have moved the baseline's files, however much those had changed."""
+    names = set(git(root, "ls-tree", "-r", "--name-only", "-z", baseline).split("\0"))
+    options = ["--reverse", "--find-renames", "-l0", "--diff-filter=R", "--name-status", "-z"]
+    words = git(root, "log", *options, "--format=", f"{baseline}..HEAD").split("\0")
+    for source, target in zip(words[1::3], words[2::3]):
+        if source in names:
+            names.remove(source)
+            names.add(target)
+    return names
+
+
 def new_files(root: Path, baseline: str) -> list[Path]:
     """Returns the added files, except older files that were moved or copied unchanged."""
     probe = ["git", "cat-file", "-e", f"{baseline}^{{commit}}"]
@@ -50,7 +62,8 @@ def new_files(root: Path, baseline: str) -> list[Path]:
         git(root, "add", "--intent-to-add", ".", index=index)
         options = ["--find-renames", "-l0", "--diff-filter=A", "--name-only", "-z"]
         added = git(root, "diff", *options, baseline, "--", index=index).split("\0")
-    names = [name for name in added if (root / name).is_file()]
+    moved = moved_files(root, baseline)
+    names = [name for name in added if (root / name).is_file() and name not in moved]
     old = set(git(root, "rev-list", "--objects", "--no-object-names", baseline).split())
     hashes = git(root, "hash-object", "--", *names).split()
     return [Path(name) for name, digest in zip(names, hashes) if digest not in old]

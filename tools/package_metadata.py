@@ -78,9 +78,9 @@ def dynamic_metadata(_settings: object, _project: object) -> dict[str, object]:
     (suffix,) = re.findall(r'set\(teson_version_suffix "(.*)"', cmake)
     # Without their bounds, they upgrade nothing in a user's pinned environment. A feature that
     # needs a newer release says so when it is used.
-    wanted = (ROOT / "python/teson/prepare/requirements.txt").read_text().splitlines()
+    wanted = (ROOT / "python/teson/training/prepare/requirements.txt").read_text().splitlines()
     others = [line.partition(">=")[0] for line in wanted]
-    hf = (ROOT / "python/teson/hf/requirements.txt").read_text().splitlines()
+    hf = (ROOT / "python/teson/training/hf/requirements.txt").read_text().splitlines()
     return {
         "version": version + suffix,
         "dependencies": [torch_requirement(), *others],

@@ -4,7 +4,7 @@
 
 namespace teson::apps {
 
-/// `teson-worker check-exported CONFIG FOLDER [TRIED]`, for teson.models.export.verify. Returns
+/// `teson-worker check-exported CONFIG FOLDER [TRIED]`, for Python's export/verify.py. Returns
 /// the exit status, which is 3 if the exported model in FOLDER does not compile.
 ///
 /// It then runs the one in TRIED once (engine::run_exported). Numbers are binary, in this order:

@@ -16,6 +16,7 @@ from teson.program import LIBRARY as LIBRARY
 from teson.program import PROGRAM as PROGRAM
 from teson.program import cause_of_end, output_of, program_environment, run_folder, stop_with_parent
 from teson.resize import drain, scale
+from teson.wiring import higher
 
 if TYPE_CHECKING:
     import torch
@@ -122,7 +123,7 @@ def train(
         TypeError, ValueError: The arguments are wrong, and nothing has started.
         RuntimeError: The run was refused or has failed; the message gives the cause.
     """
-    from teson import keywords, naming, records
+    from teson.training import keywords, naming, records
 
     naming.refuse_recursion()
     if int(os.environ.get("WORLD_SIZE") or 1) > 1 and "LOCAL_RANK" in os.environ:
@@ -177,7 +178,7 @@ def train(
     with scratch, tempfile.NamedTemporaryFile(suffix=".toml") as empty:
         command = [str(PROGRAM), "train", file or empty.name, *_sets_of(keys), *flags]
         if debug:
-            from teson.debug import debug_here
+            from teson.training.debug import debug_here
 
             return debug_here(command, on_step)
         return _run(command, environment, run_folder(checked), on_step, rewinds=rewind is not None)
@@ -226,7 +227,7 @@ def load(run: _Path, module: torch.nn.Module) -> int:
     `run` is a run's folder or a checkpoint's, a bucket's URL, or `RUN/best`. Parameters that the run has not trained stay as they are.
     The others keep their dtype and device.
     """
-    from teson.hf.checkpoint import Checkpoint
+    from teson.training.hf.checkpoint import Checkpoint
     from teson.common.problems import InputError
 
     places = {**dict(module.named_parameters()), **dict(module.named_buffers())}
@@ -242,6 +243,15 @@ def load(run: _Path, module: torch.nn.Module) -> int:
     except (InputError, OSError) as error:
         raise ValueError(str(error)) from None
     return checkpoint.step
+
+
+def _spawn_replicated(cls: type, args: tuple[object, ...], kwargs: dict[str, Any], **settings: Any) -> object:
+    from teson.replicated import front  # Most programs never need it.
+
+    return front.spawn(front.Settings(**settings), cls, args, kwargs)
+
+
+higher.spawn_replicated = _spawn_replicated
 
 
 def _tie_to_actor_program():

@@ -18,8 +18,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from teson.hf.libraries import need
 from teson.program import PROGRAM, config_value, output_of
+from teson.training.hf.libraries import need
 
 _WARM_STEPS, _TIMED_STEPS = 3, 5
 # The keys of [model], with their names in transformers.

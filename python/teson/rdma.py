@@ -14,11 +14,12 @@ from typing import Any, Callable
 
 import numpy
 
-from teson.actor import Future, arrays, services, this_proc
+from teson.actor import Future, services, this_proc
 from teson.actor.actor_mesh import ActorMesh, agents
 from teson.actor.future import in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.services import warn
+from teson.common.encoding import arrays
 
 __all__ = [
     "RDMAAction",

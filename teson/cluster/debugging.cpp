@@ -61,7 +61,7 @@ Result<void> exec_python(const fs::path& folder) {
   sigemptyset(&none);
   pthread_sigmask(SIG_SETMASK, &none, nullptr);
   const char* const program = python.program.c_str();
-  ::execl(program, program, "-m", "teson.debug", folder.c_str(), nullptr);
+  ::execl(program, program, "-m", "teson.training.debug", folder.c_str(), nullptr);
   return fail(ErrorKind::invalid, "model.python: cannot run '{}': {}", program,
               std::generic_category().message(errno));
 }

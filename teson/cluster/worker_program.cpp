@@ -86,7 +86,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
     TESON_TRY(auto program, find_program(config.model.module, "model.module"));
     return WorkerProgram{std::move(program), {}, std::move(environment)};
   }
-  WorkerProgram python{{}, {"-m", "teson.worker"}, std::move(environment)};
+  WorkerProgram python{{}, {"-m", "teson.training.worker"}, std::move(environment)};
   const bool has_hooks = config.cluster.shards > 1 && config.cluster.share != job::Share::update;
   python.environment["PYTHONUNBUFFERED"] = "1";
   if (kind == job::ModelKind::script) {
@@ -96,7 +96,7 @@ Result<WorkerProgram> worker_program(const job::Config& config, bool is_profiled
   } else if (has_hooks || is_profiled || config.train.device == job::DeviceKind::cuda) {
     python.arguments.emplace_back("--libtorch");
   }
-  if (is_compiled) python.arguments = {"-m", "teson.models.export.compiled_worker"};
+  if (is_compiled) python.arguments = {"-m", "teson.training.models.export.compiled_worker"};
   TESON_TRY(python.program, model_python(config));
   if (const fs::path package = program_folder().parent_path() / "python"; fs::exists(package)) {
     const std::string others = variable("PYTHONPATH");

@@ -20,7 +20,7 @@ namespace {
 using Json = nlohmann::json;
 
 constexpr std::array<std::string_view, 4> roles = {"system", "user", "assistant", "tool"};
-// They say what to learn, so python/teson/prepare/forms.py warns of them even beside a text.
+// They say what to learn, so training/prepare/forms.py warns of them even beside a text.
 constexpr std::array<std::string_view, 8> target_fields = {
     "input_ids",       "labels", "loss_mask", "completion_mask",
     "assistant_masks", "chosen", "rejected",  "kto_tag"};

@@ -20,7 +20,7 @@ namespace teson::data {
 inline constexpr std::size_t library_processes_max = 8;
 
 /// Encodes and decodes with Hugging Face's `tokenizers` library, in a child process that starts at
-/// the first call: python/teson/prepare/tokenizer.py. One thread.
+/// the first call: python/teson/training/prepare/tokenizer.py. One thread.
 class LibraryTokenizer {
  public:
   /// `python` and `stop`: see PythonHelper.

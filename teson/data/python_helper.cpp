@@ -36,7 +36,7 @@ PythonHelper::~PythonHelper() {
 }
 
 Result<void> PythonHelper::start() {
-  auto command = python_command("teson.prepare.server", python_);
+  auto command = python_command("teson.training.prepare.server", python_);
   python_ = command.front();
   std::array<int, 2> ends{};
   if (::socketpair(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0, ends.data()) != 0)
@@ -82,7 +82,7 @@ Failure PythonHelper::ended_early() {
         "but '{}' cannot be started; name a Python (model.python, or TESON_PYTHON)",
         python_);
   }
-  // The last resort of python/teson/prepare/limits.py.
+  // The last resort of python/teson/training/prepare/limits.py.
   if (WIFSIGNALED(status) && WTERMSIG(status) == SIGPROF) {
     return fail(ErrorKind::invalid,
                 "the chat template exceeds its limit of CPU time; fix it, or name another one "

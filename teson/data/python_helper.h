@@ -15,7 +15,7 @@
 
 namespace teson::data {
 
-/// A child process that runs python/teson/prepare, for what Python's libraries define: the Hub,
+/// A child process that runs training/prepare, for what Python's libraries define: the Hub,
 /// buckets, Parquet, chat templates and some tokenizers. It starts at the first call, and is
 /// killed when this object or the calling thread ends. One thread.
 ///

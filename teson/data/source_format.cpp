@@ -14,7 +14,7 @@ namespace teson::data {
 namespace {
 
 constexpr std::size_t head_bytes = 64 << 10;
-// Those of python/teson/prepare/forms.py.
+// Those of python/teson/training/prepare/forms.py.
 constexpr std::array<std::string_view, 8> conversation_fields = {
     "messages", "conversations", "conversation", "output",
     "response", "completion",    "solution",     "answer"};

@@ -51,7 +51,7 @@ class TokenizerConfig {
 
   /// The tokens that end generation; never none.
   std::vector<TokenId> stop_tokens(const Tokenizer& tokenizer) const;
-  /// All that python/teson/prepare/chat.py needs. `date` is the template's today, as YYYY-MM-DD.
+  /// All that training/prepare/chat.py needs. `date` is the template's today, as YYYY-MM-DD.
   nlohmann::json chat_format(const Tokenizer& tokenizer, const std::string& date) const;
 
   // For an export: tokenizer_config.json, generation_config.json, and the ids in config.json.

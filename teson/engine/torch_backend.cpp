@@ -64,7 +64,7 @@ Result<std::unique_ptr<train::Backend>> torch_backend(const job::Config& config,
 }
 
 // The Newton-Schulz iteration, with the coefficients of Jordan et al. That of the hooks route
-// (python/teson/engine.py) scales before a product, and so has other bits.
+// (python/teson/training/engine.py) scales before a product, and so has other bits.
 Result<void> orthogonalize(c10::Device device, float* matrix, std::int64_t rows,
                            std::int64_t columns) {
   try {

@@ -35,7 +35,7 @@ bool is_previous(const fs::path& path) {
   return name_of(path).rfind("previous-", 0) == 0;
 }
 
-/// The names that stay in the folder when a run starts anew. python/teson/records.py writes the new
+/// The names that stay in the folder when a run starts anew. training/records.py writes the new
 /// run's corpus before it starts, and the launchers of `teson torchrun` may have been waiting.
 bool stays(const RunPaths& paths, const fs::path& entry) {
   return entry == paths.lock() || is_previous(entry) || name_of(entry) == "dataset_records" ||

@@ -12,7 +12,7 @@
 #include "teson/job/config.h"
 #include "teson/weights/model_source.h"
 
-/// Requests to python/teson/hf/requests.py, for the models that only Python can build. Each starts
+/// Requests to training/hf/requests.py, for the models that only Python can build. Each starts
 /// a data::PythonHelper, and takes seconds to import transformers.
 namespace teson::weights {
 

@@ -121,7 +121,7 @@ def test_names_of_special_tokens_stay_text_although_the_vocabulary_has_them(case
 @pytest.mark.slow
 def test_masks_need_no_offsets(monkeypatch):
     """tokenizers 1.0 has none. Those of the installed release give the expected masks."""
-    from teson.prepare import tokenizer as ours
+    from teson.training.prepare import tokenizer as ours
 
     def marked(question, answer, cut):
         middle = draw.choice([b": ", b":", b"", b"\xfc<s>\xfc"])

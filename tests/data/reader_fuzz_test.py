@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.one_process]
 
 need("jinja2")
 from teson.common import problems  # noqa: E402
-from teson.prepare import documents, files  # noqa: E402
+from teson.training.prepare import documents, files  # noqa: E402
 
 SEED, RUNS = int(os.environ.get("FUZZ_SEED", "1")), int(os.environ.get("FUZZ_RUNS", "3000"))
 OPTIONS = {

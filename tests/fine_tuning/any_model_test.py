@@ -15,7 +15,7 @@ from sweeps import sample
 
 pytestmark = [pytest.mark.one_process, pytest.mark.forks("transformers")]
 
-hf, problems = need("teson.hf"), need("teson.common.problems")
+hf, problems = need("teson.training.hf"), need("teson.common.problems")
 peft = need("peft")
 GPT2, SMOL = "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 GQA = {"intermediate_size": 48, "num_key_value_heads": 2}
@@ -152,7 +152,9 @@ def test_a_large_export_is_split_into_files_in_the_stored_layout(case):
     exports.save_tiny(base, "mixtral", torch.bfloat16, **sizes)
     out.mkdir()
     options = {"folder": out, "dtype": "bf16", "file_bytes_max": 1 << 20, "token_ids": {}}
-    need("teson.hf.export").export(need("teson.hf.trained").TrainedModel(base, {}), options, base)
+    need("teson.training.hf.export").export(
+        need("teson.training.hf.trained").TrainedModel(base, {}), options, base
+    )
     load_file = need("safetensors.torch").load_file
     places = json.loads((out / "model.safetensors.index.json").read_text())["weight_map"]
     files = {name: load_file(out / name) for name in set(places.values())}

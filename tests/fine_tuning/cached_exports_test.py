@@ -16,7 +16,10 @@ IMPORTS = {"PYTHONPROFILEIMPORTTIME": "1"}
 def train(case, settings, name, *words):
     """The hash of the weights, and whether the model was built to be exported or tried."""
     said = exports.train(case, settings, *words, name=name, env=IMPORTS).stderr
-    is_built = "teson.models.export.prepare" in said or "teson.models.export.trial" in said
+    is_built = (
+        "teson.training.models.export.prepare" in said
+        or "teson.training.models.export.trial" in said
+    )
     assert is_built or "torch._dynamo" not in said
     return exports.summary(case, name)["weights_sha256"], is_built, said
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from teson.prepare import export_cache
+from teson.training.prepare import export_cache
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_process]
 

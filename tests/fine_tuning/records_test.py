@@ -12,7 +12,7 @@ pytestmark = pytest.mark.one_process
 torch, datasets = map(need, ("torch", "datasets"))
 teson = need("teson")
 batches, calling, layout = (
-    need(f"teson.models.{name}") for name in ("batches", "calling", "export.batch_layout")
+    need(f"teson.training.models.{name}") for name in ("batches", "calling", "export.batch_layout")
 )
 InputError = batches.InputError
 
@@ -156,7 +156,9 @@ def test_lora_trains_on_conversations_as_on_their_file(case, monkeypatch):
     for debug in (False, True):
         assert teson.train(data=plain_chats, debug=debug, **options)["weights_sha256"] == expected
     options["settings"]["data.dataset"] = f"{__file__}:plain_chats"
-    monkeypatch.setenv("PYTHONPATH", need("teson.naming").import_path())  # for this file's imports
+    monkeypatch.setenv(
+        "PYTHONPATH", need("teson.training.naming").import_path()
+    )  # for this file's imports
     raises(RuntimeError, lambda: teson.train(run_dir="raw", **options), "messages", "data.corpus")
 
 

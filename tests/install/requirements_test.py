@@ -46,7 +46,7 @@ def test_an_old_toolchain_is_refused_before_any_download(tmp_path, program, answ
 )
 def test_a_feature_checks_the_version_of_its_library(monkeypatch, found, is_enough):
     monkeypatch.setitem(sys.modules, "pyarrow", types.SimpleNamespace(__version__=found))
-    from teson.prepare.files import table_records
+    from teson.training.prepare.files import table_records
 
     with pytest.raises(FileNotFoundError if is_enough else ImportError) as raised:
         next(table_records("/nowhere.parquet", 1, parquet=True, decodes=False))

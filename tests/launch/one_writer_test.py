@@ -154,8 +154,8 @@ def workers(monkeypatch, tmp_path):
     """Enters a folder with the EARLIER files, and returns a main process and a follower."""
     monkeypatch.syspath_prepend(PACKAGE)
     monkeypatch.chdir(tmp_path)
-    module = importlib.import_module("teson.launch.runtime.one_writer.writer")
-    monkeypatch.setattr("teson.launch.runtime.one_writer.diversion._FOLDER_WAIT_SECONDS_MAX", 0)
+    module = importlib.import_module("teson.launch.files.one_writer.writer")
+    monkeypatch.setattr("teson.launch.files.one_writer.diversion._FOLDER_WAIT_SECONDS_MAX", 0)
     module.file_events.listen(lambda _: None)  # The first listener installs the audit hook.
     monkeypatch.setattr(module.file_events, "_listeners", [lambda _: None])
     for folder in ("run", "tmp"):

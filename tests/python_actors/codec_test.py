@@ -14,8 +14,8 @@ import sys
 import pytest
 from actor_programs import raised
 
-from teson.actor import codec
 from teson.actor.shape import Region
+from teson.common.encoding import codec
 
 pytestmark = pytest.mark.one_process
 

@@ -12,7 +12,7 @@ from namespaces import Cluster
 from on_mock_gpus import PYTHON, environment
 from remote_learners import Program
 
-from teson.actor import codec
+from teson.common.encoding import codec
 from teson.replicated import training_job, worker
 from teson.replicated.link import VARIABLE, Listener, Order, Request
 from teson.replicated.shortage import Shortage, Verdict

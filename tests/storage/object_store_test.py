@@ -261,7 +261,10 @@ def test_a_killed_uploader_is_replaced(case):
         run = case.start(sets=[*SETS, *ENDLESS, "cluster.replicas=1"], env=store.environment)
         wait_until(store.steps, 60, run.text)
         for pid in descendants(run.process.pid):
-            if b"teson.prepare.server" in pathlib.Path(f"/proc/{pid}/cmdline").read_bytes():
+            if (
+                b"teson.training.prepare.server"
+                in pathlib.Path(f"/proc/{pid}/cmdline").read_bytes()
+            ):
                 os.kill(pid, signal.SIGKILL)
         step = run.step()
         wait_until(lambda: max(store.steps(), default=0) > step, 60, run.text)

@@ -75,6 +75,14 @@ def test_old_files_stay_old_when_edited_moved_or_copied(repository):
     assert LINT["new_files"](repository.root, repository.baseline) == []
 
 
+def test_an_old_file_stays_old_when_rewritten_and_then_moved(repository):
+    repository.write("edited.py", like="something else")
+    repository.commit()
+    repository.git("mv", "edited.py", "rewritten.py")
+    repository.commit()
+    assert LINT["new_files"](repository.root, repository.baseline) == []
+
+
 def test_a_checkout_without_the_baseline_says_what_to_do(repository):
     repository.write("new.py")
     repository.commit()

@@ -12,17 +12,18 @@ pytestmark = pytest.mark.one_process
 
 PACKAGE = SOURCE / "python/teson"
 # Each may import only those before it. The package's other modules come last.
-LAYERS = """program loss common replay moe storage actor job torchrun models hf models.hooks
-models.export prepare launch launch.compat launch.calls launch.runtime launch.tensor launch.state
+LAYERS = """program wiring common replay moe storage actor job torchrun training.loss
+training.models training.hf training.models.hooks training.models.export training.prepare training
+launch launch.compat launch.calls launch.runtime launch.files launch.tensor launch.state
 launch.data launch.step launch.job launch.current launch.main_process launch.integrations
 launch.preflight launch.command launch.standby launch.worker replicated monarch""".split()
-NOT_FOR_LAUNCH = ("models", "hf", "prepare")
 TABLES = {
     "launch": "launch/compat.py",
     "moe": "launch/compat.py",
     "torchrun": "torchrun/patches.py",
 }
 FILES_MAX = 20
+IMPORTERS = ("import_module", "__import__")
 PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$)[A-Za-z]\w*")  # not ours, nor a namedtuple's
 
 
@@ -39,6 +40,14 @@ def imports(tree, module):
             source += filter(None, [getattr(node, "module", None)])
             for alias in node.names:
                 yield ".".join([*source, alias.name]), alias.asname or alias.name.split(".")[0]
+
+
+def dynamic_imports(tree):
+    """Yields the names of modules that are written out in calls such as `import_module`."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(IMPORTERS):
+            texts = [each for each in ast.walk(node) if isinstance(each, ast.Constant)]
+            yield from (str(each.value) for each in texts)
 
 
 def foreign_private_names(tree, module):
@@ -96,8 +105,8 @@ def patches(tree, module, declared):
 
 def faults_of(text, module, declared):
     tree, is_launch = ast.parse(text), module.startswith("teson.launch.")
-    for name, _ in imports(tree, module):
-        is_barred = is_launch and name.startswith(tuple(f"teson.{n}." for n in NOT_FOR_LAUNCH))
+    for name in [*(name for name, _ in imports(tree, module)), *dynamic_imports(tree)]:
+        is_barred = is_launch and f"{name}.".startswith("teson.training.")
         if name.startswith("teson.") and (is_barred or layer_of(name) > layer_of(module)):
             yield f"{module} may not import {name}"
         if name.startswith("unittest") and module.startswith("teson.torchrun."):
@@ -128,7 +137,8 @@ def test_the_page_of_patches_is_current():
 def test_planted_faults_are_found(declared):
     for planted in (
         "from ..step import runner",
-        "from teson.models import task",
+        "from teson.training.models import task",
+        "importlib.import_module('teson.replicated.front')",
         "job._runner",
         "getattr(x, '_new')",
         "class AMixin:\n def _new(self): pass",

@@ -12,8 +12,9 @@ import weakref
 from collections.abc import Generator
 from typing import Any, Callable, Generic, NamedTuple, TypeVar
 
+from teson.common.encoding.arrays import MEMORY
+
 from . import message, native
-from .arrays import MEMORY
 from .errors import Raised, SupervisionError
 
 R = TypeVar("R")

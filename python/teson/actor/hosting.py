@@ -14,10 +14,11 @@ import traceback
 from collections.abc import Coroutine
 from typing import Any, Callable
 
+from teson.common.encoding.arrays import MEMORY, Message
+
 from . import message, native, ports, services
 from .actor import ActorInstance, endpoints_of, running
 from .actor_mesh import BUILT_IN
-from .arrays import MEMORY, Message
 from .errors import MeshFailure, Raised, SupervisionError
 from .message import script
 

@@ -9,13 +9,14 @@ import asyncio
 import concurrent.futures
 import dataclasses
 import functools
-import importlib
 import inspect
 import os
 import re
 import time
 from collections.abc import Mapping, Sequence
 from typing import Callable, NamedTuple, TypeVar, cast
+
+from teson.wiring import higher
 
 from . import actor, message, services
 from .actor import Actor, endpoints_of
@@ -207,12 +208,20 @@ class HostMesh(Mesh):
         `journal_bytes_max` limits the disk space of the calls that are kept for a replay.
         """
         services.check_program(self._program, self)
-        # teson.replicated imports this package, and most programs never need it.
-        front = importlib.import_module("teson.replicated.front")
-        settings = front.Settings(
-            name, self, os.fspath(run_dir), replicas, shards, gpus, options, journal_bytes_max
+        mesh = higher.spawn_replicated(
+            cls,
+            args,
+            kwargs,
+            name=name,
+            hosts=self,
+            run_dir=os.fspath(run_dir),
+            replicas=replicas,
+            shards=shards,
+            gpus=gpus,
+            options=options,
+            journal_bytes_max=journal_bytes_max,
         )
-        return cast(A, front.spawn(settings, cls, args, kwargs))
+        return cast(A, mesh)
 
 
 @functools.cache

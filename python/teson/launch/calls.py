@@ -11,7 +11,7 @@ import dataclasses
 import traceback
 from typing import Any, Callable, NamedTuple, NoReturn
 
-from teson.actor import codec, names
+from teson.common.encoding import codec, names
 
 from . import Refusal
 

@@ -17,14 +17,14 @@ from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat, standby
 from .command import run_launched_scripts_here, run_on_large_stack
+from .files import appends, read_only, repeats, results
+from .files.one_writer import writer
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .preflight import package_of
-from .runtime import notes, process, read_only, undo_log
+from .runtime import notes, process, undo_log
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
-from .runtime.one_writer import writer
-from .runtime.results import Results
 from .runtime.settings import watch_job_files
 
 # With any of these variables, Accelerate would start a process group of its own.
@@ -115,16 +115,17 @@ def main() -> None:
         if worker.replayed_step:
             read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
         else:
-            worker.results = Results(worker.settings["run_dir"], not worker.is_first_try)
+            results.current = results.Results(worker.settings["run_dir"], not worker.is_first_try)
+            worker.is_restarting = results.current.is_repeating
             writer.current = writer.Writer(worker.settings["run_dir"], worker.warn, worker.count)
             file_events.listen(undo_log.note)
-            file_events.listen(worker.appends.note)
+            file_events.listen(appends.current.note)
         command = worker.settings["script.command"] = _command(worker)
         if process.CHECKED_EPOCH_STEPS:  # integrations/reference.py reads this file.
             Path(worker.settings["run_dir"], "settings.json").write_text(
                 json.dumps(worker.settings)
             )
-        watch_job_files(command)
+        watch_job_files(command, is_output=repeats.is_spared)
         run_on_large_stack(command)
         if os.getpid() == worker.pid:  # A child that the script has forked must not end the job.
             _finish()

@@ -10,8 +10,9 @@ from typing import Callable, NamedTuple
 
 import torch
 
-from teson.actor import codec, message
+from teson.actor import message
 from teson.actor.message import script
+from teson.common.encoding import codec
 from teson.launch import Refusal
 from teson.launch.calls import Call, Failure, Outcome, may_be_transient
 from teson.launch.runtime import process, randomness

@@ -8,20 +8,12 @@ import pickle
 from pathlib import Path
 from typing import Any
 
-from teson.actor import (
-    Actor,
-    codec,
-    concurrent_endpoint,
-    context,
-    message,
-    process,
-    services,
-    startup,
-)
+from teson.actor import Actor, concurrent_endpoint, context, message, process, services, startup
 from teson.actor.actor import endpoints_of
 from teson.actor.errors import Relayed
 from teson.actor.future import in_thread
 from teson.actor.message import script
+from teson.common.encoding import codec
 from teson.launch.calls import Failure
 
 from .host_agent import secret_of

@@ -8,7 +8,8 @@ import threading
 from concurrent.futures import Future, InvalidStateError
 from typing import Callable, NamedTuple
 
-from teson.actor import SupervisionError, codec, services
+from teson.actor import SupervisionError, services
+from teson.common.encoding import codec
 
 from .journal import DamagedJournal, Journal, Kind
 from .link import NO_CALL, WAIT_SECONDS, Order, Request

@@ -11,8 +11,9 @@ from functools import partial
 from types import FrameType
 from typing import Callable
 
-from teson.actor import codec, services, startup
+from teson.actor import services, startup
 from teson.actor.message import script
+from teson.common.encoding import codec
 from teson.launch import Refusal, current
 from teson.launch.runtime import process
 from teson.launch.step.loop_scope import LoopScope

@@ -25,7 +25,7 @@
 namespace teson::cluster {
 namespace {
 
-// What teson.models.export.prepare is asked.
+// What teson.training.models.export.prepare is asked.
 struct ExportRequest {
   std::filesystem::path folder;
   bool describes = false;  // no weights are read or written
@@ -79,7 +79,7 @@ std::string obstacle_to_compiler(const job::Config& config) {
   return torch ? "" : torch.error().message;
 }
 
-// What teson.models.export.verify is asked. Only a new run is compared with eager PyTorch.
+// What teson.training.models.export.verify is asked. Only a new run is compared with eager PyTorch.
 Result<nlohmann::json> check_request(const job::Config& config, const ExportRequest& request) {
   const bool splits = !job::model_parallel_key(config.cluster).empty();
   const bool compares = !request.describes && !request.resumes;

@@ -72,7 +72,7 @@ std::vector<data::SampleId> Samples::ids(std::int64_t step, int lane, int microb
       ids.push_back({.epoch = 0, .index = draw});
       continue;
     }
-    // python/teson/models/batches.py draws the same samples.
+    // python/teson/training/models/batches.py draws the same samples.
     const std::uint64_t epoch = draw / dataset_size_;
     const data::Permutation order(dataset_size_, seed_, epoch);
     ids.push_back({.epoch = epoch, .index = order(draw % dataset_size_)});

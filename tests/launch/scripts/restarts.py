@@ -17,9 +17,9 @@ from unittest import mock
 import torch._dynamo  # noqa: F401 (optimizers import it)
 
 from teson.launch import current
+from teson.launch.files.results import Results
 from teson.launch.integrations.imports import adapt_libraries
 from teson.launch.runtime import process
-from teson.launch.runtime.results import Results
 from teson.launch.state.values import ValueReader, ValueWriter
 from teson.launch.step.rounds import Workers
 

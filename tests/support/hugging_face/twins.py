@@ -18,8 +18,8 @@ from typing import Any
 from preparing import need
 
 from teson.common.problems import InputError, Notes
-from teson.prepare.chat import ChatFormat, Rules
-from teson.prepare.forms import Forms
+from teson.training.prepare.chat import ChatFormat, Rules
+from teson.training.prepare.forms import Forms
 
 FOLDER = pathlib.Path(need("trl").__file__).with_name("chat_templates")
 render = need("transformers.utils.chat_template_utils").render_jinja_template

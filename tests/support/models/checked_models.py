@@ -73,7 +73,10 @@ class Planted(Net):
 
 class CrashesInTheCheck(Net):
     def middle(self, x):
-        if "teson.models.export.prepare" in sys.modules and not torch.compiler.is_exporting():
+        if (
+            "teson.training.models.export.prepare" in sys.modules
+            and not torch.compiler.is_exporting()
+        ):
             os.kill(os.getpid(), 9)
         return x
 
@@ -216,7 +219,7 @@ def changing(change):
 
 
 def every_change_of_a_parameter_is_refused():
-    from teson.models.mutation import ParameterWatch, StateChanged
+    from teson.training.models.mutation import ParameterWatch, StateChanged
 
     changes = [
         lambda s: s.teacher.weight.mul_(1),
@@ -273,7 +276,12 @@ def hidden_counters_take_hooks():
 
 
 def only_a_change_of_a_buffers_values_is_refused():
-    from teson.models.mutation import ConstantBuffer, ParameterWatch, StateChanged, buffers_of
+    from teson.training.models.mutation import (
+        ConstantBuffer,
+        ParameterWatch,
+        StateChanged,
+        buffers_of,
+    )
 
     for write in (
         lambda s, value: s.table.copy_(value),

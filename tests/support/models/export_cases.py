@@ -14,9 +14,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from teson.common.problems import InputError
-from teson.models.deferred import build_deferred
-from teson.models.export import verify
-from teson.models.export.prepare import prepare
+from teson.training.models.deferred import build_deferred
+from teson.training.models.export import verify
+from teson.training.models.export.prepare import prepare
 
 LENGTH = 8
 SETTINGS = {

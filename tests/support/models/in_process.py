@@ -6,7 +6,7 @@ import os
 import pathlib
 import sys
 
-from teson.models.export.prepare import prepare
+from teson.training.models.export.prepare import prepare
 
 SETTINGS = {
     "model.module": "in_process:module",

@@ -7,10 +7,10 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from teson.loss import sum_and_count
-from teson.models.batches import open_batches
-from teson.models.export.trial import try_packing
-from teson.models.task import Task
+from teson.training.loss import sum_and_count
+from teson.training.models.batches import open_batches
+from teson.training.models.export.trial import try_packing
+from teson.training.models.task import Task
 
 
 def settings(**given):

@@ -11,7 +11,7 @@ import functools
 import pickle
 from typing import Any, cast
 
-from ..arrays import Message, to_bytes
+from teson.common.encoding.arrays import Message, to_bytes
 
 # Plain pickle is enough for these types.
 _SCALARS = frozenset({type(None), bool, int, float, str})

@@ -19,7 +19,7 @@ from typing import Any
 
 import cloudpickle
 
-from .. import arrays
+from teson.common.encoding import arrays
 
 PROTOCOL = 5
 # Up to this size, copying elements into the pickle is faster than a block.

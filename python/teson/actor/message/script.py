@@ -24,7 +24,8 @@ import types
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from ..names import MAIN_IN_PROC
+from teson.common.encoding.names import MAIN_IN_PROC
+
 from ..native import PACKAGE
 
 MODULE_NAMES = ("__main__", MAIN_IN_PROC)

@@ -25,7 +25,9 @@ import types
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from .. import arrays, services
+from teson.common.encoding import arrays
+
+from .. import services
 from ..services import warn
 from . import pickling, script
 

@@ -1,4 +1,4 @@
-"""Adapts `numpy.memmap` to code that a worker runs again (see runtime/repeats.py)."""
+"""Adapts `numpy.memmap` to code that a worker runs again (see files/repeats.py)."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 from teson.common.file_events import muted
 from teson.launch.compat import NUMPY, Original
-from teson.launch.runtime import mappings, private_copies
-from teson.launch.runtime.one_writer import writer
-from teson.launch.runtime.repeats import is_spared
+from teson.launch.files import mappings, private_copies
+from teson.launch.files.one_writer import writer
+from teson.launch.files.repeats import is_spared
 
 
 def adapt() -> None:

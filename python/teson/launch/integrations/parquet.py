@@ -1,4 +1,4 @@
-"""Gives pyarrow's Parquet writer a follower's private file (see runtime/one_writer).
+"""Gives pyarrow's Parquet writer a follower's private file (see files/one_writer).
 
 pandas 2 opens the file in Python, and then passes only its name to pyarrow. So the write would not
 even be noticed as a native one.
@@ -10,7 +10,7 @@ import os
 
 from teson.common.file_events import Change, FileEvent, announce
 from teson.launch.compat import PYARROW, Original
-from teson.launch.runtime.one_writer import writer
+from teson.launch.files.one_writer import writer
 
 
 def adapt() -> None:

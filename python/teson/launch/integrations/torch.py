@@ -18,9 +18,9 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency, Original
+from teson.launch.files.read_only import path_to_read, write_natively
 from teson.launch.main_process.guards import plain
 from teson.launch.runtime import process
-from teson.launch.runtime.read_only import path_to_read, write_natively
 from teson.launch.state.values import tensor_bytes
 
 from .ranks import adapt_distributed

@@ -1,4 +1,4 @@
-"""Tells the file interceptor (runtime/one_writer) this worker's role in a guarded block."""
+"""Tells the file interceptor (files/one_writer) this worker's role in a guarded block."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
+from teson.launch.files.one_writer import writer
+from teson.launch.files.one_writer.diversion import Timing
+from teson.launch.files.repeats import sparing
 from teson.launch.runtime import process
-from teson.launch.runtime.one_writer import writer
-from teson.launch.runtime.one_writer.diversion import Timing
-from teson.launch.runtime.repeats import sparing
 
 from . import turns
 

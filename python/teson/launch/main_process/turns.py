@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Callable
 
+from teson.launch.files.one_writer import writer
+from teson.launch.files.one_writer.diversion import Timing
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, location
-from teson.launch.runtime.one_writer import writer
-from teson.launch.runtime.one_writer.diversion import Timing
 
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner

@@ -1,1 +1,1 @@
-"""Manages a worker's process: the native library, files, output, random numbers and heap."""
+"""Manages a worker's process: the native library, output, random numbers and heap."""

@@ -26,10 +26,8 @@ from teson.replay import replayed_step
 from teson.torchrun.deadlock import answer_about_servers
 
 from . import native
-from .appends import Appends
 from .call_site import is_internal
 from .output import Output
-from .results import Results
 
 # `teson launch --check` ends the first of several epochs after this many iterations.
 CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
@@ -54,8 +52,7 @@ class Process:
         self.memory_advice = ""
         self.may_not_fit = False  # whether no step has yet run beside the optimizer's state
         self.output = Output(self.library)
-        self.results: Results | None = None  # A replay has none.
-        self.appends = Appends()
+        self.is_restarting = False  # whether the script runs again, on its way to the saved step
         self.started = time.time()
         # Each of these listeners is told whether this worker leads.
         self.leader_listeners: list[Callable[[bool], None]] = []
@@ -111,7 +108,7 @@ class Process:
             lines = traceback.format_exception(type(error), error, trace)
             self.output.print_traceback("".join(lines))
             message = words_of(error)
-        if self.results and self.results.is_repeating and not isinstance(error, Refusal):
+        if self.is_restarting and not isinstance(error, Refusal):
             message += (
                 " (a restart runs the script again from its first line, which then finds the "
                 "files that this run has written so far)"

@@ -16,11 +16,9 @@ import sys
 import zlib
 from collections.abc import Iterator, Mapping
 from types import ModuleType
-from typing import Any
+from typing import Any, Callable
 
 from teson.launch import compat
-
-from .repeats import is_spared
 
 Settings = dict[str, str]  # the values, by a name such as "job.yaml: learning_rate"
 current: Settings = {}
@@ -47,7 +45,7 @@ _SECRET_TEXT = re.compile(
 )
 
 
-def watch_job_files(command: list[str]) -> None:
+def watch_job_files(command: list[str], is_output: Callable[[object], bool]) -> None:
     """Adds each job file in `command` to the `current` settings when the script reads the file."""
     unread = {os.path.abspath(word.rpartition("=")[2]) for word in command[1:]}
 
@@ -59,7 +57,7 @@ def watch_job_files(command: list[str]) -> None:
             unread.remove(os.path.abspath(path))
             file = pathlib.Path(path)
             module, function = _PARSERS[file.suffix]
-            is_input = "r" in mode and not is_spared(file)
+            is_input = "r" in mode and not is_output(file)
             if is_input and file.stat().st_size <= _FILE_BYTES_MAX:
                 parse = getattr(importlib.import_module(module), function)
                 current.update(_flattened(f"{file.name}: ", parse(file.read_text())))

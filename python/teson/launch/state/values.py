@@ -22,8 +22,8 @@ from typing import Any, Callable
 import numpy
 import torch
 
-from teson.actor import codec, names
 from teson.common.devices import host_chunks
+from teson.common.encoding import codec, names
 from teson.launch import ProcessRole, Refusal
 from teson.launch.state.variables import ATOMS
 from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of

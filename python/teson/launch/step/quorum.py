@@ -14,13 +14,14 @@ from typing import Any, Callable
 
 import torch
 
-from teson.actor.arrays import MEMORY
 from teson.common.devices import has_nondeterministic_attention, open_device, tensor_at
+from teson.common.encoding.arrays import MEMORY
 from teson.launch import Refusal
+from teson.launch.files import appends
+from teson.launch.files.one_writer import writer
+from teson.launch.files.open_logs import OpenLogs
 from teson.launch.runtime import native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
-from teson.launch.runtime.one_writer import writer
-from teson.launch.runtime.open_logs import OpenLogs
 from teson.launch.runtime.process import (
     Process,
     is_deterministic,
@@ -289,7 +290,7 @@ class Quorum(Workers):
     def repeating(self) -> Iterator[None]:
         with self._process.output.item(is_audit=True):
             yield
-        self._process.appends.end_stretch()
+        appends.current.end_stretch()
         self._barrier()
 
     def without_appends(self) -> AbstractContextManager[None]:
@@ -379,7 +380,7 @@ class Quorum(Workers):
         with self._process.output.item(given.is_audit):
             result = self._round.compute(item)
         self._logs.flush(self._is_repeated)
-        self._process.appends.end_stretch()  # No other worker has run this item.
+        appends.current.end_stretch()  # No other worker has run this item.
         if gradient:
             self._memory.end_pass()
         return result
@@ -394,7 +395,7 @@ class Quorum(Workers):
 
         Guards are false on such a worker, so the code is unguarded, and the leader appends the same
         lines."""
-        paths = self._process.appends.end_stretch()
+        paths = appends.current.end_stretch()
         if self.leads or not self.has_leader:
             return
         for path in set(paths) - self._appended:

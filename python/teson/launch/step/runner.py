@@ -19,7 +19,8 @@ from teson.launch import NamedObjects, Refusal, Unsupported, compat
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
-from teson.launch.runtime import randomness, read_only
+from teson.launch.files import read_only
+from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.attributes import unkept_attributes
 from teson.launch.state.isolation import ItemIsolation, no_changes

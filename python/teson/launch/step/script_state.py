@@ -9,7 +9,8 @@ from typing import Any, TypeVar
 from teson.launch.calls import Call
 from teson.launch.data import accelerators
 from teson.launch.data.dealing.dealer import Dealer
-from teson.launch.runtime import private_copies, process, randomness
+from teson.launch.files import private_copies, results
+from teson.launch.runtime import process, randomness
 from teson.launch.state.comparison import ComparedState
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import Digests, TensorNames, ValueReader, as_data, digest, is_data
@@ -87,8 +88,9 @@ class ScriptState:
 
     def _go_live(self) -> None:
         self._saved = self.position.target = None
-        if process.current and process.current.results:
-            process.current.results.go_live()
+        if results.current:
+            results.current.go_live()
+            process.worker().is_restarting = False
 
     def was_saved_without(self, name: str) -> bool:
         """Whether this worker is to load a state of format 1 that has no object of this name."""
@@ -233,7 +235,6 @@ class ScriptState:
         """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md)."""
         dealt = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
-        results = process.current and process.current.results
         state: dict[str, Any] = {
             "format": _FORMAT,
             "frames": [vars(frame) for frame in self.position.frames],
@@ -248,7 +249,7 @@ class ScriptState:
             "dealing": self._dealer.decisions,
             "dealt": dealt,
             "random": randomness.get_state(),
-            "files": results.checksums() if results else {},
+            "files": results.current.checksums() if results.current else {},
             "kept": kept,
             "structure": self._registry.save_structure(kept),
             "surroundings": self.surroundings.save(),

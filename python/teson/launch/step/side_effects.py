@@ -29,7 +29,7 @@ import torch
 from teson.launch import Unsupported, compat
 from teson.launch.calls import Failure
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
-from teson.launch.runtime.open_logs import without_logs
+from teson.launch.files.open_logs import without_logs
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.state.census import (
     Census,

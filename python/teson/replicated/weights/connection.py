@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from multiprocessing.connection import answer_challenge, deliver_challenge
 from typing import Any, Callable
 
-from teson.actor import codec
+from teson.common.encoding import codec
 
 from ..link import LENGTH, Link
 from .protocol import Request

@@ -17,9 +17,9 @@ from torch.utils.hooks import RemovableHandle
 
 from teson.actor import Future, services
 from teson.actor.actor_mesh import ActorMesh, agents
-from teson.actor.arrays import to_torch_dtype
 from teson.actor.proc_mesh import result_of
 from teson.actor.process import own_address
+from teson.common.encoding.arrays import to_torch_dtype
 
 from . import grouping, nccl
 from .connection import ERRORS, Connection, watch

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import torch
 
-from teson.actor.arrays import to_torch_dtype
+from teson.common.encoding.arrays import to_torch_dtype
 from teson.launch import current
 from teson.launch.tensor.sharded_tensor import full_tensor
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import torch
 
-from teson.actor.arrays import MEMORY
+from teson.common.encoding.arrays import MEMORY
 
 _WORDS_PER_PART = 1 << 19
 

@@ -81,7 +81,7 @@ Result<void> choose_device(Draft& draft);
 /// These two leave in the run's folder what workers and later sessions need of Draft::pretrained.
 Result<void> keep_tokenizer(const job::Config& config, const Pretrained& pretrained);
 Result<void> keep_base_model(const Draft& draft);
-/// Tries whether a Python model keeps packed conversations apart (teson.models.export.trial),
+/// Tries whether a Python model keeps packed conversations apart (training.models.export.trial),
 /// and if it does not, sets data.packing to false and says what that costs. `invalid` if the job
 /// insists on what the model cannot do. Reads no weights. A run that has begun keeps its packing.
 Result<void> choose_packing(Draft& draft);

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from teson.actor.names import stored_as
+from teson.common.encoding.names import stored_as
 from teson.launch import NamedObjects, StateDict, current
 from teson.launch.compat import FREE_SETTINGS
 from teson.launch.data.dealing.batches import DeferredBatch

@@ -1,0 +1,96 @@
+"""Lists the files that a run writes once training begins, so that a restart leaves them alone."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from teson.common import file_events
+
+from . import private_copies
+from .repeats import sparing
+
+_REWRITTEN = "rewritten:"  # This prefix marks a rewritten file's path in the list.
+_CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first files touched.
+
+
+class Results:
+    """Records this worker's writes, and spares the run's earlier results until `go_live`.
+
+    The list of results is a file in the run's folder, to which all workers append. Each entry is a
+    path and a slash between two NUL bytes, so a substring search finds a path or its contents."""
+
+    def __init__(self, run_dir: str, others_train: bool) -> None:
+        self._run_dir = Path(run_dir).resolve()
+        self._list = self._run_dir / "notes/results"
+        self._written: set[str] = set()  # the paths that this process has written
+        # `_touched` has paths in order, including writes before the training and diverted writes.
+        self._touched: dict[str, None] = {}
+        self._rewritten: set[str] = set()
+        self._is_live = False
+        self._protection = ExitStack()
+        # Each save leaves a witness. Without a witness, the run begins again and rewrites its
+        # files.
+        self.is_repeating = others_train or (self._run_dir / "witness").exists()
+        if self.is_repeating:
+            self._protection.enter_context(private_copies.keeping(self._is_rewritten))
+            self._protection.enter_context(sparing(self._has_results, is_guarded=False))
+        file_events.listen(self._note)
+
+    def checksums(self) -> dict[str, int | None]:
+        """Returns checksums of the script's files, which `private_copies.publish` needs later."""
+        paths = list(self._touched)[:_CHECKSUMS_MAX]
+        return {path: private_copies.checksum(path) for path in paths}
+
+    def go_live(self) -> None:
+        """Stops sparing files, since the script now does what the run has not done before."""
+        self._protection.close()
+        self.is_repeating = False
+        self._is_live = True
+        # A file from before the training counts as a result only if the file is still open.
+        self._written &= set(map(os.path.realpath, Path("/proc/self/fd").iterdir()))
+        for path in list(self._written):
+            self._add(path)
+
+    def _note(self, event: file_events.FileEvent) -> None:
+        """Lists a file when it is first changed, and again when it is first overwritten."""
+        if self._run_dir in Path(event.path).parents:
+            return
+        loses_data = event.change != file_events.Change.AMEND and os.path.isfile(event.path)
+        # Another worker's version of the same write does not count.
+        is_second = event.path in self._touched and event.path not in self._rewritten
+        self._touched[event.path] = None
+        if self._is_live and loses_data and is_second:
+            self._rewritten.add(event.path)
+            self._add(_REWRITTEN + event.path)
+
+        is_new = event.path not in self._written
+        is_idle = event.change == file_events.Change.MAKE_FOLDER and os.path.exists(event.path)
+        if is_new and not is_idle:
+            self._written.add(event.path)
+            if self._is_live:
+                self._add(event.path)
+
+    def _add(self, path: str) -> None:
+        with suppress(OSError):  # A full disk here must not fail a write to another disk.
+            self._list.parent.mkdir(exist_ok=True)
+            with self._list.open("ab") as file:
+                file.write(os.fsencode(f"\0{path}/\0"))
+
+    def _is_rewritten(self, path: str) -> bool:
+        """Whether the run has overwritten its own version of this file."""
+        # `_note` is not called for a diverted write, so the write is noted here.
+        self._touched[path] = None
+        entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
+        return self._list.exists() and entry in self._list.read_bytes()
+
+    def _has_results(self, path: str) -> bool:
+        """Whether `path` is a result, contains a result, or lies in a folder that is a result."""
+        if path in self._written or not (os.path.exists(path) and self._list.exists()):
+            return False
+        names = os.fsdecode(self._list.read_bytes())
+        return f"\0{path}/" in names or any(f"\0{each}/\0" in names for each in Path(path).parents)
+
+
+current: Results | None = None  # A replay has none.

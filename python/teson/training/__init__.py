@@ -1,0 +1,1 @@
+"""The Python side of `teson train` and `teson.train`. None of it is a public interface."""

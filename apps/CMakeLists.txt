@@ -12,7 +12,7 @@ add_dependencies(teson teson_version)
 target_sources(teson PRIVATE ${version_source})
 set_source_files_properties(${version_source} PROPERTIES SKIP_PRECOMPILE_HEADERS ON)
 set(torchft $<IF:$<TARGET_EXISTS:teson_torchft>,teson_torchft,teson_torchft_without_grpc>)
-target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json ${torchft} teson_cluster teson_weights teson_report teson_plan teson_data teson::compile)
+target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json ${torchft} teson_torchrun teson_weights teson_report teson_plan teson_data teson::compile)
 
 if(TESON_WITH_TORCH)
   file(GLOB worker_sources CONFIGURE_DEPENDS worker/*.cpp)

@@ -40,7 +40,7 @@ add_dependencies(teson_python teson_python_sigterm)
 file(GLOB sources CONFIGURE_DEPENDS actors/*.cpp)
 add_library(teson_python_actors MODULE ${sources})
 teson_unity(teson_python_actors)
-target_link_libraries(teson_python_actors PRIVATE teson_cluster nlohmann_json::nlohmann_json teson::compile)
+target_link_libraries(teson_python_actors PRIVATE teson_controller nlohmann_json::nlohmann_json teson::compile)
 set_target_properties(teson_python_actors PROPERTIES PREFIX "" OUTPUT_NAME actors LIBRARY_OUTPUT_DIRECTORY ${package}/teson CXX_VISIBILITY_PRESET hidden)
 target_link_options(teson_python_actors PRIVATE -Wl,--exclude-libs,ALL)
 
@@ -51,7 +51,7 @@ file(STRINGS teson/training/hf/requirements.txt hf_requirements)
 list(JOIN hf_requirements "\", \"" hf_requirements)
 configure_file(pyproject.toml.in ${package}/pyproject.toml @ONLY)
 
-# What `pip install .` adds to the Python sources. teson/cluster/installed_torch.h explains torch_version.
+# What `pip install .` adds to the Python sources. teson/hosts/installed_torch.h explains torch_version.
 if(SKBUILD)
   set_target_properties(teson teson_python teson_python_actors PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
   install(TARGETS teson teson_python teson_python_actors teson_python_sigterm RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)

@@ -9,10 +9,13 @@ import sys
 
 ROOT = pathlib.Path(sys.argv[1] if len(sys.argv) > 1 else ".").resolve()
 ORDER = ["base", "net", "actor", "profile", "comm", "quorum", "console", "job", "plan", "torchft", "http", "sim",
-         "data", "checkpoint", "reliability", "report", "weights", "cluster", "cuda", "train", "worker", "graph", "shard", "model", "engine"]
+         "data", "checkpoint", "reliability", "report", "weights", "hosts", "controller", "torchrun",
+         "cuda", "train", "worker", "graph", "shard", "model", "engine"]
 TORCH_FOLDERS = {"graph", "shard", "model", "engine"}
 # The two programs, and who may use what: `teson` never loads libtorch, `teson-worker` never gRPC or protobuf.
-NOT_IN_PROGRAM = {"apps/teson": TORCH_FOLDERS, "apps/worker": {"torchft", "http", "cluster"}}
+NOT_IN_PROGRAM = {"apps/teson": TORCH_FOLDERS, "apps/worker": {"torchft", "http", "hosts", "controller", "torchrun"}}
+# The subfolders of a folder, in order: each includes only those before it, and the folder's own files.
+PARTS = {"controller": ["telemetry", "storage", "admin", "control", "takeover", "resolve", "session", "replay"]}
 # Who else may look into a folder's internal/: simulations take the place of the machine under the actors.
 LOOKS_INTO = {"sim": {"actor"}}
 
@@ -35,6 +38,11 @@ def includes(path):
 def folder_of(path):
     parts = path.relative_to(ROOT).parts
     return parts[1] if parts[0] == "teson" and len(parts) > 2 else None
+
+
+def part_rank(name):
+    _, folder, *rest = name.split("/")
+    return PARTS[folder].index(rest[0]) if folder in PARTS and len(rest) > 1 else -1
 
 
 def reached_from(header, includers):
@@ -60,6 +68,8 @@ def faults_of(path, includers):
             yield where + f"'{name}': no folder of the architecture"
         elif target and folder and ORDER.index(target) > ORDER.index(folder):
             yield where + f"{folder}/ may not include {target}/, which stands below it"
+        elif target and target == folder and part_rank(name) > part_rank(relative):
+            yield where + f"'{name}' is in a later part of {folder}/"
         elif target and is_internal and not relative.startswith(owner + "/") and target not in LOOKS_INTO.get(folder, ()):
             yield where + f"'{name}' is for {owner}/ alone"
         elif target and program and target in NOT_IN_PROGRAM[program]:

@@ -9,9 +9,9 @@
 
 #include "teson/base/argv.h"
 #include "teson/base/file.h"
-#include "teson/cluster/installed_torch.h"
 #include "teson/console/output.h"
 #include "teson/console/python_caller.h"
+#include "teson/hosts/installed_torch.h"
 #include "teson/job/config_keys.h"
 
 namespace teson::apps {

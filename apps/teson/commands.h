@@ -12,7 +12,7 @@
 #include <CLI/CLI.hpp>
 
 #include "teson/base/error.h"
-#include "teson/cluster/programs.h"
+#include "teson/hosts/programs.h"
 #include "teson/job/config.h"
 
 namespace teson::apps {

@@ -5,7 +5,7 @@
 #include <fmt/format.h>
 
 #include "apps/teson/commands.h"
-#include "teson/cluster/replay/compare_runs.h"
+#include "teson/controller/replay/compare_runs.h"
 
 namespace teson::apps {
 namespace {

@@ -9,7 +9,7 @@
 #include "teson/base/contains.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/file_exists.h"
-#include "teson/cluster/signals.h"
+#include "teson/controller/session/signals.h"
 #include "teson/weights/export.h"
 
 namespace teson::apps {

@@ -8,7 +8,7 @@
 #include "apps/teson/number_range.h"
 #include "teson/base/contains.h"
 #include "teson/base/url.h"
-#include "teson/cluster/resolve/hub.h"
+#include "teson/controller/resolve/hub.h"
 #include "teson/weights/model_source.h"
 #include "teson/weights/transformers_model.h"
 

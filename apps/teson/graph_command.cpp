@@ -6,8 +6,8 @@
 #include <fmt/ranges.h>
 
 #include "apps/teson/commands.h"
-#include "teson/cluster/resolve/resolve.h"
 #include "teson/console/output.h"
+#include "teson/controller/resolve/resolve.h"
 #include "teson/job/model_kind.h"
 
 namespace teson::apps {

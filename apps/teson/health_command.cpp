@@ -7,7 +7,7 @@
 #include "apps/teson/number_range.h"
 #include "teson/base/append.h"
 #include "teson/base/host_name.h"
-#include "teson/cluster/hosts/gpu_health.h"
+#include "teson/hosts/health/gpu_health.h"
 #include "teson/reliability/health.h"
 #include "teson/reliability/network_counters.h"
 

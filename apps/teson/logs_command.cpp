@@ -16,9 +16,9 @@
 #include "apps/teson/number_range.h"
 #include "teson/base/contains.h"
 #include "teson/base/parse_number.h"
-#include "teson/cluster/admin_client.h"
-#include "teson/cluster/telemetry/log_files.h"
 #include "teson/console/output.h"
+#include "teson/controller/admin/admin_client.h"
+#include "teson/hosts/log_files.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::apps {

@@ -13,11 +13,11 @@
 #include "teson/base/contains.h"
 #include "teson/base/init_process.h"
 #include "teson/base/log.h"
-#include "teson/cluster/limits.h"
 #include "teson/console/nearest.h"
 #include "teson/console/output.h"
 #include "teson/console/python_caller.h"
 #include "teson/console/terminal_text.h"
+#include "teson/hosts/limits.h"
 
 namespace {
 

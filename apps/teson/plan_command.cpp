@@ -9,9 +9,9 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
-#include "teson/cluster/local_gpus.h"
-#include "teson/cluster/resolve/resolve.h"
 #include "teson/console/output.h"
+#include "teson/controller/resolve/resolve.h"
+#include "teson/hosts/local_gpus.h"
 #include "teson/job/model_kind.h"
 #include "teson/plan/plan.h"
 

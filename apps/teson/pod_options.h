@@ -3,7 +3,7 @@
 #include <CLI/CLI.hpp>
 
 #include "apps/teson/number_range.h"
-#include "teson/cluster/launchers/kubernetes_objects.h"
+#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
 
 namespace teson::apps {
 

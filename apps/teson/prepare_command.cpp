@@ -8,7 +8,7 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
-#include "teson/cluster/resolve/resolve.h"
+#include "teson/controller/resolve/resolve.h"
 #include "teson/data/sample_text.h"
 #include "teson/job/config.h"
 #include "teson/job/python_batches.h"

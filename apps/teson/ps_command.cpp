@@ -8,9 +8,9 @@
 #include <unistd.h>
 
 #include "apps/teson/commands.h"
-#include "teson/cluster/admin_client.h"
-#include "teson/cluster/telemetry/ps_text.h"
 #include "teson/console/output.h"
+#include "teson/controller/admin/admin_client.h"
+#include "teson/controller/telemetry/ps_text.h"
 #include "teson/report/progress.h"
 
 namespace teson::apps {

@@ -6,8 +6,8 @@
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
-#include "teson/cluster/debugging.h"
-#include "teson/cluster/replay/replay.h"
+#include "teson/controller/replay/replay.h"
+#include "teson/controller/session/debugging.h"
 
 namespace teson::apps {
 namespace {

@@ -6,7 +6,7 @@
 
 #include "apps/teson/commands.h"
 #include "teson/base/file.h"
-#include "teson/cluster/admin_client.h"
+#include "teson/controller/admin/admin_client.h"
 #include "teson/job/run_folder.h"
 #include "teson/report/page.h"
 #include "teson/report/prometheus.h"

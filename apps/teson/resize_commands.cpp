@@ -11,9 +11,9 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "teson/base/counted.h"
-#include "teson/cluster/admin_client.h"
-#include "teson/cluster/size_request.h"
 #include "teson/console/output.h"
+#include "teson/controller/admin/admin_client.h"
+#include "teson/controller/admin/size_request.h"
 
 namespace teson::apps {
 namespace {

@@ -16,12 +16,12 @@
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/json.h"
-#include "teson/cluster/hosts/hosts.h"
-#include "teson/cluster/launchers/kubernetes.h"
-#include "teson/cluster/programs.h"
-#include "teson/cluster/submit.h"
 #include "teson/console/output.h"
+#include "teson/controller/session/submit.h"
 #include "teson/data/installed_python.h"
+#include "teson/hosts/hosts_wanted.h"
+#include "teson/hosts/launchers/kubernetes/kubernetes.h"
+#include "teson/hosts/programs.h"
 
 namespace teson::apps {
 namespace {

@@ -14,6 +14,7 @@
 #include "teson/base/hash.h"
 #include "teson/base/parse_number.h"
 #include "teson/job/duration.h"
+#include "teson/torchrun/supervisor.h"
 
 namespace teson::apps {
 namespace {
@@ -201,6 +202,8 @@ std::string default_name(const std::string& script, bool is_module) {
 }
 
 void settle(SessionArguments& arguments) {
+  // A submitted job or a takeover continues a run of `teson torchrun` through `teson train`.
+  arguments.session.open_supervisor = cluster::torchrun::open_supervisor;
   if (arguments.steps)
     arguments.overrides.push_back(fmt::format("train.steps={}", *arguments.steps));
   if (!arguments.time.empty()) arguments.session.time = job::parse_duration(arguments.time);

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "apps/teson/commands.h"
-#include "teson/cluster/session.h"
+#include "teson/controller/session/session.h"
 
 namespace teson::apps {
 

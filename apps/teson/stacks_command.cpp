@@ -4,7 +4,7 @@
 
 #include "apps/teson/commands.h"
 #include "teson/base/json.h"
-#include "teson/cluster/admin_client.h"
+#include "teson/controller/admin/admin_client.h"
 
 namespace teson::apps {
 

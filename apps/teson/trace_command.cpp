@@ -8,7 +8,7 @@
 #include "apps/teson/number_range.h"
 #include "teson/base/counted.h"
 #include "teson/base/file.h"
-#include "teson/cluster/admin_client.h"
+#include "teson/controller/admin/admin_client.h"
 
 namespace teson::apps {
 namespace {

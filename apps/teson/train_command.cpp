@@ -4,7 +4,7 @@
 #include <fmt/format.h>
 
 #include "apps/teson/session_arguments.h"
-#include "teson/cluster/debugging.h"
+#include "teson/controller/session/debugging.h"
 #include "teson/job/parallel_rules.h"
 
 namespace teson::apps {

@@ -4,7 +4,7 @@
 #include <CLI/CLI.hpp>
 
 #include "apps/teson/commands.h"
-#include "teson/cluster/worker_program.h"
+#include "teson/hosts/worker_program.h"
 
 namespace teson::apps {
 namespace {

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "teson/actor/system.h"
-#include "teson/cluster/hosts/host_files.h"
+#include "teson/hosts/host_files.h"
 
 namespace teson::python {
 

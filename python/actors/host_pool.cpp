@@ -5,8 +5,6 @@
 
 #include <fmt/format.h>
 
-#include "teson/cluster/hosts/deep_check_coordinator.h"
-
 namespace teson::python {
 
 HostPool::HostPool(actor::System& system, Options options)

@@ -12,7 +12,10 @@
 
 #include "python/actors/host_places.h"
 #include "teson/actor/system.h"
-#include "teson/cluster/hosts/hosts.h"
+#include "teson/hosts/health/deep_check_coordinator.h"
+#include "teson/hosts/health/health_watch.h"
+#include "teson/hosts/host_roster.h"
+#include "teson/hosts/hosts_wanted.h"
 
 namespace teson::python {
 

@@ -9,7 +9,7 @@
 
 #include "teson/actor/actor.h"
 #include "teson/base/thread.h"
-#include "teson/cluster/hosts/host_files.h"
+#include "teson/hosts/host_files.h"
 
 namespace teson::python {
 

@@ -15,10 +15,10 @@
 #include "teson/base/counted.h"
 #include "teson/base/file.h"
 #include "teson/base/random.h"
-#include "teson/cluster/admin_client.h"
-#include "teson/cluster/launchers/slurm.h"
-#include "teson/cluster/programs.h"
 #include "teson/console/output.h"
+#include "teson/controller/admin/admin_client.h"
+#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/programs.h"
 
 namespace teson::python {
 namespace {

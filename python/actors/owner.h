@@ -14,8 +14,8 @@
 #include "python/actors/host_pool.h"
 #include "python/actors/output_relay.h"
 #include "teson/actor/system.h"
-#include "teson/cluster/hosts/allocation.h"
-#include "teson/cluster/hosts/hosts.h"
+#include "teson/hosts/allocation.h"
+#include "teson/hosts/hosts_wanted.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::python {

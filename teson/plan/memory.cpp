@@ -24,7 +24,7 @@ constexpr std::int64_t chunk_bytes = 16 << 20;
 constexpr std::int64_t huge_page = 2 << 20;
 // Measured: half are pages of libtorch and our own code, half what libtorch notes of its operators.
 constexpr std::int64_t program_bytes = 147'000'000;
-// Measured: the heap is in huge pages and not trimmed (cluster/control/mesh_workers.cpp), so freed
+// Measured: the heap is in huge pages and not trimmed (control/mesh_workers.cpp), so freed
 // memory stays resident. With glibc's defaults the peak is this much lower.
 constexpr std::int64_t heap_slack_bytes = 20'000'000;
 // Measured: what Python, torch and transformers add.

@@ -43,7 +43,7 @@ struct Decision {
   std::string_view why;
 };
 
-/// The one place where this is decided: for runs as they are (cluster/control/), and for
+/// The one place where this is decided: for runs as they are (controller/control/), and for
 /// simulated ones. Pure.
 Decision decide(const Situation& now);
 

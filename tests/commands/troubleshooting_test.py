@@ -76,7 +76,7 @@ def test_the_quoted_messages_are_those_of_the_sources():
 def test_every_finding_on_a_resume_has_an_entry(name):
     """A message has an entry if the page quotes one of its phrases."""
     quoted = "\n".join(quoted_messages())
-    strings = re.findall(r'"(.*?)"', code_of(SOURCE / f"teson/cluster/torchrun/{name}.cpp"))
+    strings = re.findall(r'"(.*?)"', code_of(SOURCE / f"teson/torchrun/{name}.cpp"))
     messages = {string for string in strings if len(string.split()) > 4} - set(NO_FINDINGS)
     missing = [
         message

@@ -3,7 +3,7 @@
 add_executable(teson_simulated_jobs simulated_jobs.cpp blocking_fabric.cpp coincidences.cpp controllers.cpp job_scenario.cpp large_job.cpp memory_sockets.cpp miscomputing.cpp resizes.cpp run_checks.cpp scripted_job.cpp
   slowness.cpp small_config.cpp small_engine.cpp small_front.cpp small_script.cpp strikes.cpp torchrun_job.cpp)
 teson_unity(teson_simulated_jobs)
-target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_cluster teson::compile)
+target_link_libraries(teson_simulated_jobs PRIVATE teson_sim teson_worker teson_torchrun teson::compile)
 foreach(call accept4 close epoll_ctl getsockopt poll readv recv send sendmsg)
   target_link_options(teson_simulated_jobs PRIVATE "LINKER:--wrap=${call}")  # memory_sockets.h
 endforeach()

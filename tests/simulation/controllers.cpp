@@ -5,8 +5,8 @@
 #include <csignal>
 #include <vector>
 
-#include "teson/cluster/takeover/lease.h"
-#include "teson/cluster/takeover/succession.h"
+#include "teson/controller/takeover/lease.h"
+#include "teson/controller/takeover/succession.h"
 #include "teson/sim/draw.h"
 #include "tests/simulation/job_scenario.h"
 

@@ -4,8 +4,8 @@
 #include <optional>
 #include <string>
 
-#include "teson/cluster/event_queue.h"
-#include "teson/cluster/takeover/lease.h"
+#include "teson/controller/takeover/lease.h"
+#include "teson/hosts/event_queue.h"
 
 namespace teson::simulation {
 

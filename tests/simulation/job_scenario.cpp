@@ -1,7 +1,6 @@
 #include "tests/simulation/job_scenario.h"
 
 #include <algorithm>
-#include <atomic>
 #include <chrono>
 #include <memory>
 #include <string>
@@ -14,15 +13,15 @@
 #include "teson/actor/proc.h"
 #include "teson/base/thread.h"
 #include "teson/base/world.h"
-#include "teson/cluster/control/controller.h"
-#include "teson/cluster/event_queue.h"
-#include "teson/cluster/hosts/host_files.h"
-#include "teson/cluster/hosts/machine_health.h"
-#include "teson/cluster/programs.h"
-#include "teson/cluster/resume.h"
-#include "teson/cluster/telemetry/run_journal.h"
+#include "teson/controller/control/controller.h"
+#include "teson/controller/storage/resume.h"
+#include "teson/controller/telemetry/run_journal.h"
+#include "teson/hosts/health/machine_health.h"
+#include "teson/hosts/host_files.h"
+#include "teson/hosts/programs.h"
 #include "teson/job/run_folder.h"
 #include "teson/sim/draw.h"
+#include "teson/torchrun/supervisor.h"
 #include "teson/worker/rank.h"
 #include "tests/simulation/lighthouse_process.h"
 #include "tests/simulation/run_checks.h"
@@ -157,8 +156,9 @@ job::RunEnd JobScenario::run_session() {
   controllers_.guard(lease, queue);
   job::RunEnd end;
   {
-    cluster::Controller controller(config, *folder, none, hosts, **journal, queue,
-                                   {.launcher = cluster_->launcher()});
+    cluster::Controller controller(
+        config, *folder, none, hosts, **journal, queue,
+        {.open_supervisor = cluster::torchrun::open_supervisor, .launcher = cluster_->launcher()});
     tell_controller_ = [&](int signal) {
       queue.post([&controller, signal] { controller.on_signal(signal); });
     };

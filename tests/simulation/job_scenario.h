@@ -11,7 +11,7 @@
 
 #include "teson/base/random.h"
 #include "teson/base/thread.h"
-#include "teson/cluster/size_request.h"
+#include "teson/controller/admin/size_request.h"
 #include "teson/job/config.h"
 #include "teson/job/reports.h"
 #include "teson/sim/cluster.h"

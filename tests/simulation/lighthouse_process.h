@@ -6,7 +6,7 @@
 
 #include "teson/actor/proc.h"
 #include "teson/base/check.h"
-#include "teson/cluster/programs.h"
+#include "teson/hosts/programs.h"
 #include "teson/net/loop.h"
 #include "teson/quorum/lighthouse_server.h"
 #include "teson/sim/scheduler.h"

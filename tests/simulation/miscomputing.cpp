@@ -9,7 +9,7 @@
 
 #include <fmt/format.h>
 
-#include "teson/cluster/resume.h"
+#include "teson/controller/storage/resume.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "tests/simulation/job_scenario.h"

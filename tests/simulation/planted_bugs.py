@@ -73,23 +73,23 @@ BUGS = {
     "the last steps are not audited": [
         ("teson/train/step/auditor.cpp", "is_urgent = is_last || job_ends_ || ", "is_urgent = ")],
     "a failed audit rolls back to the newest checkpoint": [
-        ("teson/cluster/control/audits.cpp", "begin_rollback(report.clean_step);", "begin_rollback(report.step);")],
+        ("teson/controller/control/audits.cpp", "begin_rollback(report.clean_step);", "begin_rollback(report.step);")],
     "a host that miscomputes is used again": [
-        ("teson/cluster/control/audits.cpp", "if (has_others) cordon_.add(", "if (false) cordon_.add(")],
+        ("teson/controller/control/audits.cpp", "if (has_others) cordon_.add(", "if (false) cordon_.add(")],
     "the checkpoint of the last clean audit is removed": [
         ("teson/checkpoint/checkpoint.cpp", " || i == audited ||", " ||")],
     # Restarts.
     "nobody says that the workers of a dead controller are dead": [
-        ("teson/cluster/control/lighthouse_link.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
+        ("teson/controller/control/lighthouse_link.cpp", "if (!ours) orphans_.push_back(", "if (false) orphans_.push_back(")],
     "a worker that hangs is not ended": [
-        ("teson/cluster/control/groups.cpp", "if (signal(group, SIGKILL)) group.life.on(", "group.life.on(")],
+        ("teson/controller/control/groups.cpp", "if (signal(group, SIGKILL)) group.life.on(", "group.life.on(")],
     "a slow step is taken for a hang, even in the last replica": [
         ("teson/quorum/lighthouse_watch.cpp", "if (now_ - since > limit) return false;", "if (limit > Duration()) return false;")],
     "a start failure is blamed on the job, not on its host": [
-        ("teson/cluster/control/group_restarts.cpp", "found.may_be_host && end.blame != Blame::job;", "false;")],
+        ("teson/controller/control/group_restarts.cpp", "found.may_be_host && end.blame != Blame::job;", "false;")],
     # Scaling and draining.
     "a replica is ended in the middle of a step when the job shrinks": [
-        ("teson/cluster/control/resizer.cpp",
+        ("teson/controller/control/resizer.cpp",
          "run_.workers.leave_at_boundary(replica, holders);",
          "on_left(groups_[replica], groups_[replica].instance, run_.step);")],
 }
@@ -123,7 +123,7 @@ SCRIPT_BUGS = {
     "a replacement need not reproduce the witness's update": [
         ("teson/train/script/catch_up.cpp", "if (!leaders_state_.empty())", "if (false)")],
     "a replacement that refuses ends the run": [
-        ("teson/cluster/control/resizer.cpp", "!is_added && !has_survivors", "!is_added")],
+        ("teson/controller/control/resizer.cpp", "!is_added && !has_survivors", "!is_added")],
     "a worker that spins is waited for": [
         ("teson/quorum/script_watch.cpp", "if (!is_overdue ||", "if (true ||")],
 }
@@ -147,27 +147,27 @@ REPLICATED_BUGS = {
 }
 TORCHRUN_BUGS = {
     "torchrun: both hosts of a failed pair are blamed": [
-        ("teson/cluster/torchrun/pairing.cpp", "std::ranges::count_if(rates_.at(node), is_good) >= 2", "!rates_.at(node).empty()")],
+        ("teson/torchrun/pairing.cpp", "std::ranges::count_if(rates_.at(node), is_good) >= 2", "!rates_.at(node).empty()")],
     "torchrun: a rank that evaluates alone is ended as hung": [
-        ("teson/cluster/torchrun/stalls.cpp", " && !places.contains(Collectives::Stuck::no)", "")],
+        ("teson/torchrun/stalls.cpp", " && !places.contains(Collectives::Stuck::no)", "")],
     "torchrun: the first rank that reports is blamed": [
-        ("teson/cluster/torchrun/failures.cpp", "std::ranges::find_if_not(failures, is_victim)", "failures.begin()")],
+        ("teson/torchrun/failures.cpp", "std::ranges::find_if_not(failures, is_victim)", "failures.begin()")],
     "torchrun: a rank is blamed before a lost host is noticed": [
-        ("teson/cluster/torchrun/group_supervisor.cpp", "attempt_.teardown.on_node_ended() == parts_.groups.shards()",
+        ("teson/torchrun/group_supervisor.cpp", "attempt_.teardown.on_node_ended() == parts_.groups.shards()",
          "attempt_.teardown.on_node_ended() == parts_.groups.shards() - attempt_.teardown.has_failed()")],
     "torchrun: the ranks that wait are the suspects": [
-        ("teson/cluster/torchrun/stalls.cpp", "lags && !leads", "leads && !lags")],
+        ("teson/torchrun/stalls.cpp", "lags && !leads", "leads && !lags")],
     "torchrun: a checkpoint is complete with its first file": [
-        ("teson/cluster/torchrun/saves.cpp", "open.writes > 0 || !is_over", "open.writes > 0")],
+        ("teson/torchrun/saves.cpp", "open.writes > 0 || !is_over", "open.writes > 0")],
     "torchrun: a snapshot is complete with its first part": [
-        ("teson/cluster/torchrun/snapshots.cpp", "request->answers == progress.world_size()", "request->answers > 0")],
+        ("teson/torchrun/snapshots.cpp", "request->answers == progress.world_size()", "request->answers > 0")],
 }
 
 CONTROLLER_BUGS = {
     "fence: a controller that has lost its lease goes on": [
-        ("teson/cluster/takeover/lease.cpp", "    exit_at_once(ExitStatus::failed);\n", "")],
+        ("teson/controller/takeover/lease.cpp", "    exit_at_once(ExitStatus::failed);\n", "")],
     "fence: a frozen worker's checkpoint is left for it to publish": [
-        ("teson/cluster/takeover/succession.cpp", "fs::rename(path, checkpoint::removing_name(path), code);", "{}")],
+        ("teson/controller/takeover/succession.cpp", "fs::rename(path, checkpoint::removing_name(path), code);", "{}")],
 }
 
 

@@ -12,7 +12,7 @@
 #include <unistd.h>
 
 #include "teson/base/test_folder.h"
-#include "teson/cluster/limits.h"
+#include "teson/hosts/limits.h"
 #include "teson/sim/scheduler.h"
 #include "teson/sim/testing/seeds.h"
 #include "tests/simulation/job_scenario.h"

@@ -4,7 +4,7 @@
 
 #include "teson/base/random.h"
 #include "teson/base/thread.h"
-#include "teson/cluster/control/group_restarts.h"
+#include "teson/controller/control/group_restarts.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 #include "teson/quorum/rules.h"

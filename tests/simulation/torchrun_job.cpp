@@ -14,12 +14,12 @@
 #include "teson/actor/proc.h"
 #include "teson/base/enum_name.h"
 #include "teson/base/world.h"
-#include "teson/cluster/control/controller.h"
-#include "teson/cluster/hosts/host_files.h"
-#include "teson/cluster/hosts/machine_health.h"
-#include "teson/cluster/programs.h"
-#include "teson/cluster/torchrun/links.h"
+#include "teson/controller/control/controller.h"
+#include "teson/hosts/health/machine_health.h"
+#include "teson/hosts/host_files.h"
+#include "teson/hosts/programs.h"
 #include "teson/sim/draw.h"
+#include "teson/torchrun/links.h"
 
 namespace teson::simulation {
 namespace {

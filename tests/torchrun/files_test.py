@@ -107,7 +107,7 @@ def test_a_save_is_undone_and_redone(size, disk):
 
 @pytest.mark.parametrize("name", ["NodeReport", "RankReport", "Order"])
 def test_both_sides_declare_the_same_messages(name):
-    header = (SOURCE / "teson/cluster/torchrun/messages.h").read_text()
+    header = (SOURCE / "teson/torchrun/messages.h").read_text()
     body = header.split(f"enum class {name} ")[1].split("};")[0]
     kinds = [each.kind for each in getattr(messages, name).__subclasses__()]
     assert re.findall(r"(?m)^  (\w+),", body) == kinds

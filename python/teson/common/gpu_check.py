@@ -1,6 +1,6 @@
 """The admission check of `teson torchrun`, which runs as a file in the script's Python.
 
-It prints a verdict for teson/cluster/hosts/gpu_health.h only on evidence about the hardware. GPUs
+It prints a verdict for teson/hosts/health/gpu_health.h only on evidence about the hardware. GPUs
 that are hidden, busy or unknown to this torch are none, since the script may not need them.
 
 With the argument `list`, it lists the GPUs as `teson-worker devices` does, for `teson launch`.

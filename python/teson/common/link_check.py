@@ -1,7 +1,7 @@
 """Tests a node's GPUs, and its link to another node. It runs as a file in the script's Python.
 
 Its standard input is a socket with one JSON object a line. The first lists the setups of the
-node's ranks. Each later one is an order `test` of teson/cluster/torchrun/messages.h, and is
+node's ranks. Each later one is an order `test` of teson/torchrun/messages.h, and is
 answered. A test forks a process for each rank, so one that hangs does not spoil the next.
 """
 

@@ -1,4 +1,4 @@
-"""The script as the controller has sent it to this host (teson/cluster/script_files.h)."""
+"""The script as the controller has sent it to this host (teson/hosts/script_files.h)."""
 
 from __future__ import annotations
 

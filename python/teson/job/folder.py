@@ -32,7 +32,7 @@ class Folder:
     host-N.version     what `teson --version` says on host N, once its agent has started
     host-N.log, .pid   that agent's output, and outside SLURM its process number
     srun.log           what SLURM says about the agents
-    lock, attachment   of the attached program (teson/cluster/hosts/allocation.h)
+    lock, attachment   of the attached program (teson/hosts/allocation.h)
     released           exists once the allocation is known to have ended
     """
 

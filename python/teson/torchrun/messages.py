@@ -1,7 +1,7 @@
 """The messages between the controller, a node and its ranks.
 
 On the wire, a message is a JSON object whose field "kind" is its class's name in snake case.
-teson/cluster/torchrun/messages.h lists the same kinds, and says when each is sent.
+teson/torchrun/messages.h lists the same kinds, and says when each is sent.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ class Failed(NodeReport):
     rank: int
     cause: str
     traceback: str = ""
-    # teson/cluster/torchrun/failures.h explains these fields.
+    # teson/torchrun/failures.h explains these fields.
     is_scripts_status: bool = False
     has_script_ended: bool = False
     is_crash: bool = False

@@ -2,7 +2,7 @@
 
 node/inputs.py compares files and variables before the ranks start. This module compares a
 framework's settings before the framework gets a checkpoint. The remaining rules are in
-teson/cluster/torchrun/repetition.h.
+teson/torchrun/repetition.h.
 """
 
 from __future__ import annotations

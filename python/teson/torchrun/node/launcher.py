@@ -17,7 +17,7 @@ class Launcher:
     """Holds the local launcher's command, options and standard streams, which may all be empty."""
 
     def __init__(self) -> None:
-        # teson/cluster/torchrun/rendezvous.h sets this variable if each node has a launcher.
+        # teson/torchrun/rendezvous.h sets this variable if each node has a launcher.
         own = json.loads(os.environ.pop("TESON_LAUNCHER", "{}"))
         self.command: list[str] = own.get("command", [])
         self.options: dict[str, str] = own.get("options", {})

@@ -356,7 +356,7 @@ def _request_to_load_all() -> str:
     """Returns why no loader of this run is to be dealt, or ""."""
     if os.environ.get("TESON_LOAD_ALL"):
         return "TESON_LOAD_ALL is set"
-    # This is the run with which `--check` compares the others (cluster/check_script.cpp).
+    # This is the run with which `--check` compares the others (session/check_script.cpp).
     if os.environ.get("TESON_CHECK") and Path(process.worker().settings["run_dir"]).name == "plain":
         return "it is the reference of --check"
     return ""

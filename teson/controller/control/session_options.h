@@ -1,0 +1,37 @@
+#pragma once
+
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "teson/base/clock.h"
+#include "teson/controller/control/supervisor.h"
+#include "teson/controller/storage/rewind.h"
+#include "teson/controller/telemetry/profile_collector.h"
+#include "teson/controller/telemetry/run_monitor.h"
+#include "teson/hosts/hosts_wanted.h"
+#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/job/config.h"
+
+namespace teson::cluster {
+
+struct SessionOptions {
+  std::vector<std::string> faults;  ///< as after --inject
+  bool start_anew = false;          ///< move what an earlier run left aside, and begin from nothing
+  HostsWanted hosts;
+  /// On Kubernetes, with so many nodes and spares as `hosts` has.
+  std::optional<PodsWanted> pods;
+  bool dry_run = false;         ///< only print what would be submitted or started
+  bool keeps_replicas = false;  ///< the command line has set cluster.replicas
+  /// From the call on; then the run ends at the next step boundary, with a checkpoint.
+  std::optional<Duration> time;
+  std::optional<Rewind> rewind;
+  std::optional<ProfileWanted> profile;
+  MonitorOptions monitor;
+  OpenSupervisor open_supervisor{};  ///< as in ControllerOptions
+};
+
+/// The options of this command that `teson train` needs to run the same session elsewhere.
+std::vector<std::string> words_for_job(const SessionOptions& options, const job::Config& config);
+
+}  // namespace teson::cluster

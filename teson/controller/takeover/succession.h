@@ -1,0 +1,39 @@
+#pragma once
+
+#include <filesystem>
+#include <string>
+
+#include "teson/base/error.h"
+#include "teson/controller/control/session_options.h"
+
+// How an agent that has claimed a lease becomes the run's controller. It resumes as any session
+// does: no worker is adopted, and no state of the lost controller is needed.
+namespace teson::cluster {
+
+/// In a successor's environment: the lease that its agent has claimed.
+inline constexpr const char* lease_variable = "TESON_LEASE";
+
+/// The text of a lease: a shell command that goes on with this session, and listens at "$1".
+std::string successor_command(const job::Config& config, const SessionOptions& options, int nodes);
+
+/// Where this host would listen in that controller's place. Ask while it lives, since its name may
+/// go with it.
+Result<std::string> successor_address(const std::string& controller);
+
+/// Replaces this process by that command.
+Result<void> become_controller(const job::RunPaths& paths, const std::filesystem::path& lease,
+                               const std::string& address);
+
+/// Leaves the lost controller and its workers nothing to write to, in case they are only frozen.
+/// The files that they have open or locked are replaced by copies, and their unfinished checkpoints
+/// are taken away.
+Result<void> fence_predecessor(const job::Config& config);
+
+/// SLURM does not end a job of --no-kill whose batch host is lost. If that has happened to this
+/// process's job, this ends it, or requeues it if the run `has_work_left`.
+void release_orphaned_allocation(bool has_work_left);
+/// Whether a SLURM job has more than `nodes`, and so is likely to have --no-kill, but this process
+/// could not release it.
+bool may_leave_allocation_idle(int nodes);
+
+}  // namespace teson::cluster

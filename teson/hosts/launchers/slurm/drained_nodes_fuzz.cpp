@@ -1,0 +1,16 @@
+#include <cstddef>
+#include <cstdint>
+#include <cstdlib>
+
+#include "teson/hosts/launchers/slurm/slurm.h"
+
+extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
+  for (const auto& node :
+       teson::cluster::parse_drained_nodes({reinterpret_cast<const char*>(data), size})) {
+    if (node.reason.empty() || node.reason.find('\n') != std::string::npos) std::abort();
+  }
+  (void)teson::cluster::parse_slurm_time({reinterpret_cast<const char*>(data), size});
+  (void)teson::cluster::parse_gpus_per_node({reinterpret_cast<const char*>(data), size});
+  (void)teson::cluster::parse_job_id({reinterpret_cast<const char*>(data), size});
+  return 0;
+}

@@ -67,7 +67,7 @@ def test_the_same_command_puts_back_the_checkpoint_that_a_save_had_deleted(case)
     assert_checked_and_right(case, "in_place", said)
 
 
-def test_a_trainer_with_fsdp_keeps_its_fp32_activations(case):
+def test_a_trainer_with_fsdp_goes_on_with_bf16_activations(case):
     needs("transformers")
     with tarfile.open(RELEASE / "fsdp_run.tar.xz") as archive:
         archive.extractall(case.folder)
@@ -76,5 +76,5 @@ def test_a_trainer_with_fsdp_keeps_its_fp32_activations(case):
         said = launch(
             case, "runs/fsdp_bf16", ["fsdp_bf16.py"], options=["--lanes=2", option]
         ).text()
-        assert f"resumed from step {step} " in said and "embeddings in torch.float32" in said, said
-        assert "torch.bfloat16" not in said
+        assert f"resumed from step {step} " in said and "embeddings in torch.bfloat16" in said, said
+        assert "torch.float32" not in said

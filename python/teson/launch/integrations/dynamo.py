@@ -16,10 +16,8 @@ from typing import Any
 import torch
 
 from teson.common.imports import collect_garbage_rarely
-from teson.launch import current
 from teson.launch.compat import DYNAMO, SYMPY
 from teson.launch.runtime.process import is_deterministic
-from teson.launch.step.rounds import Version
 from teson.launch.tensor import segments
 from teson.launch.tensor.sharded_compile import call_gathered, never_compile
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -137,19 +135,10 @@ def _sizes(nodes: Any) -> list[int]:
     return list(map(math.prod, segments.parameter_shapes(nodes)))
 
 
-def _version() -> int:
-    """Returns the run's Version. A script may run a compiled function before it has joined."""
-    if not current.has_runner():
-        return Version.LATEST
-    runner = current.runner()
-    return runner.script.version if runner.script.has_joined else runner.workers.first_version()
-
-
 def _segment_elements(graph: torch.fx.Graph) -> int | None:
     """Returns the parameter elements per segment, or None if the graph stays whole."""
     total = sum(_sizes(graph.nodes))
-    keeps_old_bits = current.has_runner() and not current.runner().script.first_workers
-    if total <= SEGMENT_ELEMENTS_MIN or keeps_old_bits or not torch._dynamo.config.optimize_ddp:
+    if total <= SEGMENT_ELEMENTS_MIN or not torch._dynamo.config.optimize_ddp:
         return None
     return max(SEGMENT_ELEMENTS_MIN, total // _SEGMENTS_MAX)
 
@@ -180,8 +169,7 @@ def _compile_in_segments(
     if size is None or _has(graph, _REGIONS):
         return backend(graph, examples, **options)
 
-    has_layers = _version() >= Version.LAYER_SEGMENTS
-    cuts = segments.cuts_by_layer(graph.graph, size) if has_layers else {}
+    cuts = segments.cuts_by_layer(graph.graph, size)
     missing: list[torch.fx.Node] = []  # the first node of a full bucket, until the bucket has it
 
     class Splitter(DDPOptimizer):

@@ -198,12 +198,7 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     if not process.is_main_thread():
         return True
     runner = turns.runner_if_any()
-    # In a run that release 0.2 has begun, every guard is true everywhere.
-    if runner and runner.script.has_joined:
-        is_old = not runner.script.first_workers
-    else:
-        is_old = notes.predates_notes()
-    if is_old or runner and runner.is_local and not _answers:
+    if runner and runner.is_local and not _answers:
         return True
     frame, block = find_block(frame, runner.registry.objects.values() if runner else ())
     if is_adapted(frame):

@@ -112,14 +112,6 @@ def was_released(key: object) -> bool:
     return mark.exists() and mark.stat().st_size > 0
 
 
-def predates_notes() -> bool:
-    """Whether release 0.2 has begun the run, as far as its folder tells."""
-    note = path_of("workers", per_session=False)
-    steps = note.parents[1] / "metrics.jsonl"
-    has_begun = process.worker().replayed_step or (steps.exists() and steps.stat().st_size)
-    return bool(has_begun) and not note.exists()
-
-
 def _lock(result: pathlib.Path) -> IO[bytes] | None:
     """Waits for the lock on writing `result`, and returns a file whose closing releases the lock.
 

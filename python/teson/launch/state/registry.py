@@ -354,9 +354,7 @@ class StateRegistry:
 
     def load(self, states: StateDict, structure: StateDict, source: ValueReader) -> None:
         """Restores all objects in place. Raises Refusal if they are not those that were saved."""
-        for name in states.keys() & self.loaders.keys():  # in format 1
-            self.loaders[name].load_state_dict(source.load(states[name]))
-        if different := (states.keys() - self.loaders.keys()) ^ self.objects.keys():
+        if different := states.keys() ^ self.objects.keys():
             raise Refusal(
                 f"the script keeps other objects than when it was saved: {', '.join(different)}. "
                 "Call job.keep() before the loop, or begin again with --start-anew"
@@ -365,18 +363,13 @@ class StateRegistry:
         for name, tensors in weights.items():
             self._load_weights(name, tensors, states[name], source)
         for name, kept in self.objects.items():
+            if name in weights:
+                continue
             details = source.load(structure.get(name, {}))
-            if isinstance(kept, Module):
-                for path, changes in details.items():
-                    module = kept.get_submodule(path)
-                    values = vars(module) | module._buffers
-                    load_changed(values, changes)
-                    for key in changes[0]:
-                        setattr(module, key, values[key])
-            elif isinstance(kept, Optimizer):
+            if isinstance(kept, Optimizer):
                 self._regroup(kept, details)
                 load_state(kept, _read_state(kept, states[name], source))
-            elif name not in weights:
+            else:
                 load_state(kept, self._originals[name].fill(source.load(states[name]), details))
 
     def _regroup(self, optimizer: Optimizer, groups: list[list[str]]) -> None:

@@ -135,17 +135,20 @@ class Quorum(Workers):
             return None
         sizes = [self._library.teson_script_part_size(part) for part in range(parts)]
         group = self.sharding.group if self.sharding else None
-        saved = ValueReader(self._library.teson_script_read, sizes, self.device, group)
-        if edits := describe_edits(self._sources, saved.skeleton.get("sources", {})):
+        return ValueReader(self._library.teson_script_read, sizes, self.device, group)
+
+    def resume(self, saved: ValueReader) -> None:
+        if edits := describe_edits(self._sources, saved.skeleton["sources"]):
             self._library.teson_script_note(f" (note: {edits})".encode(errors="replace"))
             self._witness.warnings.append(edits)
-        self._compare_settings(saved.skeleton.get("settings", {}))
+        self._compare_settings(saved.skeleton["settings"])
         if self._process.is_following:  # The native side checks a follower against the leader.
             self._flush_warnings(speaks=True)
         elif self.replayed_step is None and self.has_witnesses:
             self._witness.check(self.step, self.of_shards)
+        if not saved.skeleton["is_repeatable"]:
+            self._witness.doubt = "the release that saved it rounded and seeded differently"
         self._process.output.is_replaying = True
-        return saved
 
     def _compare_settings(self, saved: settings.Settings) -> None:
         """Raises Refusal for a changed setting, unless the setting is free or the user accepts."""

@@ -45,12 +45,9 @@ class RoundKind(enum.IntEnum):
 
 
 class Version:
-    """Versions of the numerics and rounds. A run keeps its first, which is 0 for release 0.4."""
+    """Versions of the rounds. A run keeps its first, since a resume replays the logged rounds."""
 
-    ROUNDED_EMBEDDINGS = 1  # A Trainer's `fsdp` or `deepspeed` brings bf16 activations.
-    PLACED_SEEDS = 2  # A Trainer's batch is seeded by its loader pass and its index in the pass.
     SHORT_EVALUATION_ROUNDS = 3  # An evaluation's window of batches takes several rounds.
-    LAYER_SEGMENTS = 4  # A compiled graph is cut at the same places in each layer.
     DEALT_BATCHES = 5  # Only the worker that computes a batch loads it.
     LATEST = DEALT_BATCHES
 
@@ -150,6 +147,11 @@ class Workers:
     def join(self, script: Script) -> ValueReader | None:
         """Joins the other workers. Returns the state to resume from, or None to start afresh."""
         return None
+
+    def resume(self, saved: ValueReader) -> None:
+        """Begins to check the script against the state that `join` has returned, once migrated.
+
+        Raises Refusal if the script's settings differ from the saved ones."""
 
     def boundary(self, rounds: int) -> None:
         """Marks a boundary between rounds. `rounds` is the number of the run's rounds so far."""

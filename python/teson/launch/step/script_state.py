@@ -14,15 +14,14 @@ from teson.launch.runtime import process, randomness
 from teson.launch.state.comparison import ComparedState
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import Digests, TensorNames, ValueReader, as_data, digest, is_data
-from teson.launch.tensor.sharded_tensor import owner_of
 
+from . import stored_states
 from .loop_scope import LoopScope
 from .position import LoopFrame, LoopPosition, logged_kind, took_another_path
 from .rounds import Round, RoundKind, Version, Workers
 from .surroundings import Surroundings
 
 T = TypeVar("T")
-_FORMAT = 3
 _LOGGED_BYTES_WARNING = 32 << 20
 
 
@@ -44,9 +43,7 @@ class ScriptState:
         self._found: Any = None  # the saved surroundings, which format 1 lacks
         self._has_warned_of_log = False
         self.has_joined = False
-        # `first_workers` is the number of workers with which the run began. A run of release 0.2
-        # has 0, and keeps its batch size and its guards, which are true on every worker.
-        self.first_workers = 1
+        self.first_workers = 1  # the number of workers with which the run began
         self.version = Version.LATEST
         self._rounds = self._broadcasts = 0
         self._saved: ValueReader | None = None
@@ -65,20 +62,16 @@ class ScriptState:
         self.has_joined = True
         saved = self._workers.join(self)
         if saved:
-            if saved.skeleton["format"] > _FORMAT:
-                raise ValueError("a later release of Tesón has saved this state; use that release")
+            stored_states.migrate(saved, self._registry)
+            self._workers.resume(saved)
             self._saved = saved
-            self.first_workers = saved.skeleton.get("workers", 0)
-            self.version = saved.skeleton.get("version", saved.skeleton.get("rounds_embeddings", 0))
-            saved.has_other_owners |= saved.skeleton.get("expert_parallel", 1) != self._degree()
-            if "slices_matrices" not in saved.skeleton:
-                owners = map(owner_of, self._registry.tensors())
-                saved.has_other_owners |= any(isinstance(each, tuple) for each in owners)
-            self.position.target = [
-                LoopFrame(**each) for each in saved.load(saved.skeleton["frames"])
-            ]
-            self._dealer.decisions |= saved.skeleton.get("dealing", {})
-            self._found = saved.load(saved.skeleton.get("surroundings"))
+            state = saved.skeleton
+            self.first_workers = state["workers"]
+            self.version = state["version"]
+            saved.has_other_owners |= state["expert_parallel"] != self._degree()
+            self.position.target = [LoopFrame(**each) for each in saved.load(state["frames"])]
+            self._dealer.decisions |= state["dealing"]
+            self._found = saved.load(state["surroundings"])
             if self._found:
                 self.surroundings.seek(self._found)
         else:
@@ -208,7 +201,7 @@ class ScriptState:
         state = self._saved.skeleton
         other_data = f"the loop at {scope.place} yields other data"
         other_data += self.surroundings.explain_other_data()
-        if digest(value) != state["value"]:
+        if state["value"] not in (None, digest(value)):
             raise took_another_path(other_data)
         sources = self.surroundings.sources
         found = self._found
@@ -216,19 +209,19 @@ class ScriptState:
         failed = sources.restore(scope.variables(), found["sources"]) if found else []
         sources.seek(None)
         with self.surroundings.loading():
-            self._registry.load(state["kept"], state.get("structure", {}), self._saved)
+            stored_states.load_kept(self._saved, self._registry)
             if found:
                 self.surroundings.load(found, failed)
-        if not self._dealer.load(self._saved.load(state.get("dealt", {}))):
+        if not self._dealer.load(self._saved.load(state["dealt"])):
             raise took_another_path(other_data)
-        accelerators.load(state.get("accelerators", {}))
+        accelerators.load(state["accelerators"])
         randomness.set_state(self._saved.load(state["random"]))
         self.position.frames[:] = self.position.target
         self._rounds = state["rounds"]
-        self._broadcasts = state.get("broadcasts", 0)
+        self._broadcasts = state["broadcasts"]
         # A follower publishes nothing, since the other workers may be further on.
         if process.current and not process.current.is_following:
-            private_copies.publish(state.get("files", {}))
+            private_copies.publish(state["files"])
         self._go_live()
 
     def save(self) -> Any:
@@ -236,7 +229,8 @@ class ScriptState:
         dealt = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
         state: dict[str, Any] = {
-            "format": _FORMAT,
+            "format": stored_states.FORMAT,
+            "is_repeatable": True,
             "frames": [vars(frame) for frame in self.position.frames],
             "workers": self.first_workers,
             "rounds": self._rounds,

@@ -178,7 +178,7 @@ class Surroundings:
         """Sets the result of `save` that this worker is replaying towards."""
         self._goal = saved
         self.sources.seek(saved["sources"])
-        self.findings.rules, _ = saved.get("effects", ({}, {}))
+        self.findings.rules, _ = saved["effects"]
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -191,10 +191,10 @@ class Surroundings:
     def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores the found state. Warns of values that differ, and of the `failed` sources."""
         self._goal = {}
-        _, self.findings.next_trials = saved.get("effects", ({}, {}))
-        if "census" in saved:  # Checkpoints of earlier releases have no census.
+        _, self.findings.next_trials = saved["effects"]
+        if saved["census"]:
             failed += self._found.load(Found(**saved["census"]))
-            failed += load_offsets(self.census, saved.get("offsets", []))
+            failed += load_offsets(self.census, saved["offsets"])
             hooks = backward_hooks(self._registry)
             different = hooks.symmetric_difference(saved.get("hooks", hooks))
             failed += (f"{name}'s backward hooks" for name, _ in sorted(different))
@@ -216,7 +216,7 @@ class Surroundings:
 
     def load_within(self, part: object) -> None:
         """Restores only what one object holds, ahead of `load`."""
-        if "census" in self._goal:
+        if self._goal.get("census"):
             self._found.load(Found(**self._goal["census"]), within=part)
             self.release()
 

@@ -207,9 +207,8 @@ def seed_batches(
 
     `call` distinguishes this training or evaluation from the script's other calls. `skipped`
     batches are already missing from the loader's start."""
-    has_places = current.runner().script.version >= Version.PLACED_SEEDS
     # The seed must fit an int64.
-    seed = hash_text(repr((call, epoch))) >> 1 if has_places else epoch
+    seed = hash_text(repr((call, epoch))) >> 1
     base = getattr(loader, "base_dataloader", loader)
     if getattr(base, "persistent_workers", False) and base.generator is None:
         # With persistent workers, only the loader's first iterator draws a seed. A restarted worker
@@ -225,8 +224,7 @@ def seed_batches(
         vars(base).update(
             dataset=SeededDataset(base.dataset, base.collate_fn), collate_fn=_collated
         )
-        if has_places:
-            vars(base)["batch_sampler"] = _PlacingSampler(base.batch_sampler, skipped)
+        vars(base)["batch_sampler"] = _PlacingSampler(base.batch_sampler, skipped)
     if base is not loader and str(getattr(loader, "device", "")).startswith("cuda"):
         # A worker would wait for the copy of each tensor of each batch that it loads.
         loader._non_blocking = True

@@ -14,9 +14,7 @@ from typing import Any
 
 import torch
 
-from teson.launch import current
 from teson.launch.compat import BLOCKS
-from teson.launch.step.rounds import Version
 from teson.launch.tensor.sharded_compile import never_compile
 
 _CALL = "transformers.modeling_layers:GradientCheckpointingLayer.__call__"
@@ -26,7 +24,7 @@ _CALL = "transformers.modeling_layers:GradientCheckpointingLayer.__call__"
 def bf16_activations(args: Any) -> Iterator[None]:
     """Rounds each transformer block's input within the `with` block, if `args` ask for that."""
     is_asked = getattr(args, "_teson_translated", False) and args.bf16 and not args.torch_compile
-    if not (is_asked and current.runner().script.version >= Version.ROUNDED_EMBEDDINGS):
+    if not is_asked:
         yield
         return
     original = BLOCKS.original(_CALL)

@@ -153,9 +153,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         run = self._teson
         if run.lookahead is None or run.lookahead.source is not epoch_iterator:
             run.lookahead = Lookahead(epoch_iterator)
-        # A checkpoint of format 1 has the digest of the batches that the subclass returns.
-        is_format_1 = run.saved and "sources" not in run.saved
-        raw = [] if is_format_1 else run.lookahead.peek(num_batches)
+        raw = run.lookahead.peek(num_batches)
         taken = run.lookahead.taken
         if raw and type(raw[0]) is DeferredBatch:
             run.lookahead.drop(len(raw))

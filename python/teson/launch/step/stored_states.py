@@ -1,0 +1,60 @@
+"""Reads the script states of every release (docs/formats/checkpoint.md).
+
+`migrate` gives a stored state today's keys, so that other code knows only today's format.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from teson.launch.state.registry import StateRegistry, load_changed
+from teson.launch.state.values import ValueReader
+from teson.launch.tensor.sharded_tensor import owner_of
+
+FORMAT = 3
+_FIRST_WITH_PLACED_SEEDS = 2  # Before this version, a Trainer's batches had other seeds.
+_FIRST_WITH_TODAYS_ROUNDING = 4  # Before it, bf16 activations and compiled graphs differed.
+
+
+def migrate(saved: ValueReader, registry: StateRegistry) -> None:
+    """Completes the skeleton in place. Raises ValueError for a later release's format."""
+    state = saved.skeleton
+    if state["format"] > FORMAT:
+        raise ValueError("a later release of Tesón has saved this state; use that release")
+    version = state.setdefault("version", int(state.get("rounds_embeddings", 0)))
+    if "is_repeatable" not in state:
+        state["is_repeatable"] = version >= _FIRST_WITH_TODAYS_ROUNDING
+        if version < _FIRST_WITH_PLACED_SEEDS and "trainer" in state["kept"]:
+            state["value"] = None
+    if "slices_matrices" not in state:
+        saved.has_other_owners |= any(type(owner_of(each)) is tuple for each in registry.tensors())
+
+    # With 0 workers, a run keeps the batch size that its script gives.
+    defaults = {"workers": 0, "broadcasts": 0, "expert_parallel": 1, "surroundings": None}
+    tables = "accelerators dealing dealt files settings sources structure".split()
+    for key, value in (defaults | {name: {} for name in tables}).items():
+        state.setdefault(key, value)
+    if surroundings := state["surroundings"]:
+        surroundings.setdefault("census", None)  # Format 2 has none.
+        surroundings.setdefault("effects", ({}, {}))
+        surroundings.setdefault("batch_makers", {})
+        for name in ("addresses", "bindings", "offsets"):
+            surroundings.setdefault(name, [])
+
+
+def load_kept(saved: ValueReader, registry: StateRegistry) -> None:
+    """Calls `registry.load`, and restores what formats 1 and 2 have among the kept objects."""
+    kept = dict(saved.skeleton["kept"])
+    structure = saved.skeleton["structure"]
+    for name in kept.keys() & registry.loaders.keys():  # Today, a loader is among the sources.
+        registry.loaders[name].load_state_dict(saved.load(kept.pop(name)))
+    registry.load(kept, structure, saved)
+
+    # Today, the census has the attributes of modules.
+    for name, root in registry.of_type(torch.nn.Module).items():
+        for path, changes in saved.load(structure.get(name, {})).items():
+            module = root.get_submodule(path)
+            values = vars(module) | module._buffers
+            load_changed(values, changes)
+            for key in changes[0]:
+                setattr(module, key, values[key])

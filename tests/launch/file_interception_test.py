@@ -42,7 +42,7 @@ def runtime(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path / "work")
     for name, text in EARLIER.items():
         pathlib.Path(name).write_text(text)
-    return lambda name: importlib.import_module(f"teson.launch.runtime.{name}")
+    return lambda name: importlib.import_module(f"teson.launch.files.{name}")
 
 
 @pytest.fixture

@@ -11,6 +11,10 @@ import sys
 import teson
 import teson.actor
 import teson.hf
+import teson.job
+import teson.rdma
+import teson.replicated
+import teson.spmd
 
 
 def parameters_of(thing):
@@ -30,7 +34,7 @@ def members_of(cls):
 
 def public_names():
     things = {"teson.PROGRAM": teson.PROGRAM, "teson.hf.causal_lm": teson.hf.causal_lm}
-    for package in (teson, teson.actor):
+    for package in (teson, teson.actor, teson.job, teson.rdma, teson.replicated, teson.spmd):
         for name in package.__all__:
             path, thing = f"{package.__name__}.{name}", getattr(package, name)
             things[path] = thing

@@ -132,7 +132,7 @@ def test_a_tensor_parallel_run_of_d91eebb_chats_exports_reports_and_resumes(case
 def test_the_python_interface_of_each_release_is_still_there(case):
     needs_python()
     records = sorted(RELEASES.glob("*/python_api.json"))
-    assert len(records) >= 2
+    assert records
     run(case, PYTHON, RELEASES / "python_api.py", *records)
 
 

@@ -37,6 +37,7 @@ struct LaunchArguments : SessionArguments {
   bool is_module = false;
   bool check = false;
   bool accepts_changes = false;
+  bool is_in_order = false;
   bool is_nondeterministic = false;
 };
 
@@ -164,6 +165,7 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   if (!options.empty()) arguments.overrides.push_back("script.options=" + job::toml_value(options));
   if (arguments.accepts_changes)
     arguments.session.hosts.variables.emplace_back("TESON_ACCEPT_CHANGES=1");
+  if (arguments.is_in_order) arguments.session.hosts.variables.emplace_back("TESON_IN_ORDER=1");
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);
   if (arguments.is_module)
@@ -244,6 +246,9 @@ void add_launch(Commands& commands) {
   command->add_flag("--accept-changes", arguments->accepts_changes,
                     "Resume with the script's present settings and code, although they differ "
                     "from the run's");
+  command->add_flag("--in-order", arguments->is_in_order,
+                    "Let every worker compute all microbatches, in order. That is exact even if "
+                    "they depend on each other, but no faster than one worker");
   // It is hidden, since only spawn_replicated gives it.
   command->add_flag("--serve-calls", arguments->session.hosts.are_borrowed)->group("");
 }

@@ -105,7 +105,7 @@ class Subclass(transformers.Trainer):
         {}
         return super().training_step(model, *others)
 transformers.Trainer = Subclass
-tiny_trainer.make(gradient_accumulation_steps=2, max_steps=2).train()
+tiny_trainer.make(gradient_accumulation_steps=2, max_steps=4).train()
 """
 
 
@@ -119,7 +119,7 @@ def test_parameters_of_all_kinds_that_come_and_go(case, lanes):
 def test_a_microbatch_may_change_its_gradient_through_data(case):
     (case.folder / "a.py").write_text(CLIPPED)
     text = launch(case, "run", ["a.py"], replicas=2).text()
-    assert f"sum {2.0 * (0 + 1 + 2 + 2 + 2)}" in text, text
+    assert "sum 2.0" in text, text
 
 
 def test_a_step_function_that_clears_its_gradients_keeps_them_through_a_restart(case):
@@ -138,8 +138,8 @@ print("sum", weight.grad.item())
     sets = ["cluster.min_replicas=2", "cluster.audit_cost=0.5"]
     run = launch(case, "run", ["a.py"], replicas=2, sets=sets, inject=["kill:replica=0,step=4"])
     assert f"sum {6.0 + 7 + 8}" in run.text() and len(run.summary()["failures"]) == 1, run.text()
-    text = launch(case, "shards", ["a.py"], options=["--shards=2"], status=1).text()
-    assert "a.py:7 clears or reads .grad" in text, text
+    text = launch(case, "shards", ["a.py"], options=["--shards=2"], status=2).text()
+    assert "a.py:7 uses .grad within a microbatch, but under --shards" in text, text
 
 
 def test_eight_steps_compare_every_bit_of_the_state(case):
@@ -164,8 +164,7 @@ def test_a_trainers_count_of_operations_follows_a_growing_model(case):
 @pytest.mark.parametrize(
     ("line", "layout", "is_named"),
     [
-        pytest.param("model.zero_grad()", "--replicas=1", True, id="clears"),
-        pytest.param("self.optimizer.zero_grad()", "--shards=2", True, id="clears_shards"),
+        pytest.param("model.zero_grad()", "--replicas=2", True, id="clears"),
         pytest.param("print(model[0].bias.grad)", "--replicas=2", True, id="reads"),
         pytest.param("model.float()", "--replicas=2", False, id="converts"),
     ],
@@ -174,4 +173,4 @@ def test_a_training_step_that_uses_grad_is_named(case, line, layout, is_named):
     (case.folder / "a.py").write_text(SUBCLASS.format(line))
     (case.folder / "tiny_trainer.py").symlink_to(SCRIPTS / "tiny_trainer.py")
     text = launch(case, "run", ["a.py"], replicas=None, options=[layout]).text()
-    assert text.count("`a.py:4` reads or clears .grad") == text.count(".grad ") == is_named, text
+    assert text.count("a.py:4 uses .grad in a microbatch") == is_named, text

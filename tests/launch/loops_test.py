@@ -45,7 +45,6 @@ def test_mistakes_are_refused_by_line_or_name(case):
         ("own_branch", "is at job.accumulate() at loop.py:", "leader at job.map() at loop.py:"),
         ("unkept_count", "differs from the leader in the state of optimizers[0]"),
         ("unkept_optimizer", "AdamW whose state a restart would lose", "job.keep()"),
-        ("late_backward", "the gradient of model.", "overlap=False"),
         ("raises", "ZeroDivisionError: the script's own", "loop.py:"),
     ]:
         kill = ["kill:replica=1,step=3"] * (option == "unkept_count")

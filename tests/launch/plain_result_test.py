@@ -439,10 +439,11 @@ def test_a_scheduler_that_a_callback_replaces_is_named_and_fails_the_witness(cas
     assert "step 4 differs in the state of optimizer" in text, text
 
 
-def test_a_count_that_will_change_the_loss_is_refused_at_once(case):
-    text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2, status=1).text()
-    assert "`meter.count`" in text and "`teson torchrun --nproc-per-node 2" in text, text
-    assert text.count("`meter.count`") <= 2, text  # when it happens, and as the last line
+def test_a_count_that_will_change_the_loss_is_computed_in_order(case):
+    expected = plain_result(case, [RESEARCH, "warms_up"])
+    text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2).text()
+    assert_close(result_in(text), expected)
+    assert text.count("a microbatch changes `meter.count`") == 1, text
 
 
 def test_an_error_over_the_runs_own_files_is_explained(case):

@@ -130,10 +130,10 @@ def test_every_module_of_module_db_has_the_losses_of_plain_pytorch(case):
 
 
 @pytest.mark.soak
-def test_a_write_through_data_is_named(case):
+def test_a_write_through_data_is_computed_in_order(case):
     (case.folder / "a.py").write_text(LOOP.format("    model.centre.data.add_(x)", ""))
-    run = launch(case, "run", ["a.py"], replicas=2, status=2)
-    assert "has changed model.centre on one worker" in run.text(), run.text()
+    run = launch(case, "run", ["a.py"], replicas=2)
+    assert "a microbatch changes `model.centre`" in run.text(), run.text()
 
 
 @pytest.mark.soak

@@ -170,31 +170,19 @@ for n in job.steps(range(4)):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    "line, words",
-    [
-        ("weight.grad.clamp_(max=1.5)", "DIFFERS in step 1: its gradient norm is 1.5, not 2"),
-        (
-            "x = None if teson.join()._runner.workers.count == 1 else weight.backward()",
-            "before any",
-        ),
-    ],
-    ids=["microbatches", "workers"],
-)
-def test_the_check_does_not_blame_a_restart_for_another_difference(case, line, words):
-    (case.folder / "a.py").write_text(f"""
+def test_the_check_does_not_blame_a_restart_for_another_difference(case):
+    (case.folder / "a.py").write_text("""
 import torch, teson
 job, weight = teson.join(), torch.ones((), requires_grad=True)
 job.keep(weight=weight)
 def backward(x):
-    (weight * x).backward()
-    {line}
+    (weight * x * teson.join()._runner.workers.count).backward()
 for n in job.steps(range(4)):
     job.accumulate(backward, [1, 1])
     weight.grad = None
 """)
     text = launch(case, "run", ["a.py"], replicas=2, options=["--check"], status=2).text()
-    assert words in text.partition("check failed")[2] and "with a restart" not in text, text
+    assert "check failed: before any" in text and "with a restart" not in text, text
 
 
 @pytest.mark.soak

@@ -33,7 +33,7 @@ def run(command: list[str]) -> None:
         else:
             sys.exit(entry_point(command[0]).load()())
     except SystemExit as error:
-        if error.code not in (None, 0):
+        if error.code not in (None, 0) or process.refusal_behind(error):
             raise
 
 

@@ -115,8 +115,8 @@ class Job:
 
         Args:
             function: Takes an item and calls `backward()`. If it returns a number, or a dict with a
-                "loss", the sum over the items is recorded as the step's loss. With several items,
-                it sees only its own item's `.grad`, so clear and clip gradients outside it.
+                "loss", the sum over the items is recorded as the step's loss. If it uses `.grad`
+                or depends on an earlier item, every worker computes all items, in order.
             items: The microbatches, which must be the same on all workers.
             overlap: Whether the all-reduce may overlap the backward pass. Pass False if only some
                 items call `backward()` twice or change `.grad`.
@@ -124,7 +124,7 @@ class Job:
             The values of `function`, in the order of the items.
         Raises:
             Refusal: The call is outside `steps`, there are too few items for the replicas, an item
-                changes a kept module, or a value is not data.
+                changes a parameter, or a value is not data.
         """
         runner = self._runner
         compute, items = by_index(function, items, items, is_training=True)
@@ -157,7 +157,7 @@ class Job:
         Returns:
             The values of `function`, in the order of the items.
         Raises:
-            Refusal: An item changes a kept module, or a value is not data.
+            Refusal: An item changes a parameter, or a value is not data.
         """
         batches = items
         if isinstance(items, torch.utils.data.DataLoader):

@@ -104,7 +104,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
     return fail(ErrorKind::invalid,
                 "check failed: before any restart, {} as on one worker. The script "
                 "depends on the time, the process, or the order of its microbatches; "
-                "use job.once() or `teson torchrun`. Both runs are in '{}'",
+                "use job.once() or --in-order. Both runs are in '{}'",
                 difference, folder.string());
   }
   options.faults = faults;
@@ -121,7 +121,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   if (difference.empty() && verdict.starts_with("DIFFERS")) {
     return fail(ErrorKind::invalid,
                 "check failed: the restart has changed no bit, but plain python {}. "
-                "Probably a microbatch uses .grad or spectral norm, which sees only "
+                "Probably a microbatch uses spectral norm, which sees only "
                 "its own pass here. Move that between steps, or use `teson torchrun`",
                 verdict);
   }

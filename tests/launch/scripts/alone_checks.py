@@ -62,12 +62,9 @@ def generators_that_the_script_neither_seeds_nor_uses_change_nothing():
 
 
 def mistakes_are_named():
-    for option, *parts in [
-        ("counts_calls", "job.accumulate() at loop.py:", "has changed model.4.calls"),
-        ("no_data", "the value of job.accumulate() at loop.py:", "(object) is not data"),
-    ]:
-        message = refusal_of(run_loop, option)
-        assert all(part in message for part in parts), message
+    message = refusal_of(run_loop, "no_data")
+    assert "the value of job.accumulate() at loop.py:" in message, message
+    assert "(object) is not data" in message, message
     current.runner.cache_clear()
     job = teson.join()
     assert "into a dict" in refusal_of(lambda: job.keep(step=0))
@@ -103,8 +100,8 @@ def gradients_and_statistics_are_those_of_a_plain_loop():
     assert model[3].weight.grad is None
 
 
-def the_only_microbatch_of_a_step_may_use_its_gradients():
-    def trained(job, accumulate, before, after):
+def microbatches_may_use_their_gradients():
+    def trained(job, accumulate, count, before, after):
         torch.manual_seed(0)
         model, scale = torch.nn.Linear(4, 4), torch.ones((), requires_grad=True)
         weights = [*model.parameters(), scale]
@@ -118,7 +115,7 @@ def the_only_microbatch_of_a_step_may_use_its_gradients():
             exec(after, names)
 
         for names["step"], batch in job.steps(enumerate(torch.randn(9, 8, 4))):
-            accumulate(train, [batch])
+            accumulate(train, batch.chunk(count))
             optimizer.step()
         return weights
 
@@ -133,37 +130,11 @@ def the_only_microbatch_of_a_step_may_use_its_gradients():
         ("", "torch.nn.utils.clip_grad_norm_(weights, 0.1)"),
         ("optimizer.zero_grad()", "torch.nn.utils.clip_grad_value_(weights, 0.1)"),
     ]:
-        current.runner.cache_clear()
-        expected = trained(plain, lambda f, items: f(*items), *lines)
-        found = trained(teson.join(), teson.join().accumulate, *lines)
-        torch.testing.assert_close(found, expected, msg=str(lines))
-
-
-def one_of_several_microbatches_that_uses_gradients_is_named():
-    def train(function):
-        current.runner.cache_clear()
-        job = teson.join()
-        job.keep(model=model)
-        model.zero_grad()
-        for _ in job.steps(range(3)):
-            job.accumulate(function, torch.ones(2, 1))
-
-    def clears(batch):
-        model.zero_grad()
-        model(batch).backward()
-
-    def clips(batch):
-        model(batch).backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-
-    model = torch.nn.Linear(1, 1)
-    with contextlib.redirect_stderr(io.StringIO()) as warnings:
-        message = refusal_of(train, clears)
-        train(clips)
-    assert f"alone_checks.py:{clears.__code__.co_firstlineno + 1} clears or reads" in message
-    assert "move it before job.accumulate()" in message
-    line = clips.__code__.co_firstlineno + 2
-    assert warnings.getvalue().count(f"`alone_checks.py:{line}` reads or clears .grad") == 1
+        for count in (1, 4):
+            current.runner.cache_clear()
+            expected = trained(plain, lambda f, items: list(map(f, items)), count, *lines)
+            found = trained(teson.join(), teson.join().accumulate, count, *lines)
+            torch.testing.assert_close(found, expected, msg=f"{count} {lines}")
 
 
 def sparse_adam_and_spectral_norm_are_those_of_a_plain_loop():
@@ -317,8 +288,7 @@ the_loop_is_that_of_plain_pytorch()
 generators_that_the_script_neither_seeds_nor_uses_change_nothing()
 mistakes_are_named()
 gradients_and_statistics_are_those_of_a_plain_loop()
-the_only_microbatch_of_a_step_may_use_its_gradients()
-one_of_several_microbatches_that_uses_gradients_is_named()
+microbatches_may_use_their_gradients()
 sparse_adam_and_spectral_norm_are_those_of_a_plain_loop()
 every_epoch_has_its_own_shuffle_whatever_the_body_draws()
 what_an_item_does_to_a_module_stays()

@@ -139,9 +139,8 @@ def generate(seed):
         microbatches=choice.choice([2, 3, 6]),
         **dict(hidden=hidden, access=access, change=change, read=read, stages=stages, **sites),
     )
-    is_dependent = is_in_item and replicas > 1 and (feeds_back or state in CHAINED)
     stop = 6 * (stages - 1) + choice.randint(1, 5)
-    return text, replicas, stop, not is_dependent and state not in NOT_DATA
+    return text, replicas, stop, state not in NOT_DATA
 
 
 def numbers_in(text):
@@ -155,7 +154,8 @@ def outcome(script, replicas, stop, expected):
         said += session(folder, [script], replicas=replicas)
     found = numbers_in(said)
     close = (math.isclose(*pair, rel_tol=1e-4, abs_tol=1e-5) for pair in zip(found, expected))
-    if re.search(r"(teson:|Unsupported:).*`\S*hidden", said):
+    said = re.sub(r"teson: .* must compute all microbatches, in order.*", "", said)
+    if re.search(r"(teson:|Refusal:).*`\S*hidden", said):
         return "named", said
     is_quiet = not re.search("teson: (?!the guard at)", said)
     return "equal" if len(found) == len(expected) and all(close) and is_quiet else "FAILED", said
@@ -168,7 +168,7 @@ def main(first, count):
     sys.path.append(str(package))
     verdicts = collections.Counter()
     for seed in range(first, first + count):
-        text, replicas, stop, is_independent = generate(seed)
+        text, replicas, stop, is_data = generate(seed)
         script = pathlib.Path(f"{seed}.py").absolute()
         script.write_text(text.replace("$", ""))
         plain = session(tempfile.mkdtemp(dir="."), [script], is_launched=False)
@@ -178,7 +178,7 @@ def main(first, count):
             script.write_text(re.sub(r"\$(\w+)", lambda name: f"v{name[1][::-1]}", text))
             if outcome(script, replicas, stop, numbers_in(plain))[0] != verdict:
                 verdict = "FAILED"
-        if verdict == "FAILED" or (is_independent and verdict != "equal"):
+        if verdict == "FAILED" or (is_data and verdict != "equal"):
             verdict = "FAILED"
             lines = re.findall(r"(?m)^[^{\n].*", plain + said)
             print(f"seed {seed}, {replicas} replicas, stop {stop}:", *lines[-12:], sep="\n")

@@ -46,9 +46,6 @@ model = nn.Sequential(
     nn.Linear(32, 5),
 ).to(job.device, dtype)
 middle.bias.requires_grad = False
-if "counts_calls" in options:
-    middle.register_buffer("calls", torch.zeros(()))
-    middle.register_forward_hook(lambda m, _, y: y + m.calls.add_(1) if m.training else y)
 if "flat_buffer" in options:
     middle.weight.data = (flat := torch.zeros(2048))[:1024].view(32, 32)
 ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))

@@ -134,8 +134,8 @@ for n in job.steps(range(9)):
     text, is_same = after_restarts(code.format(100_000, 1), [5], replicas=2)
     assert is_same and "`model.table`" in text, text
     assert after_restarts(code.format(1, "length"), [5])[1]
-    text, _ = after_restarts(code.format(1, "length"), [], replicas=2)
-    assert "Unsupported: a microbatch changes `model.length`, `model.table`" in text, text
+    text, is_same = after_restarts(code.format(1, "length"), [5], replicas=2)
+    assert is_same, text
 
 
 def long_lists():

@@ -17,7 +17,7 @@ from unittest import mock
 import torch._dynamo  # noqa: F401 (optimizers import it)
 
 from teson.launch import current
-from teson.launch.files.results import Results
+from teson.launch.files import results
 from teson.launch.integrations.imports import adapt_libraries
 from teson.launch.runtime import process
 from teson.launch.state.values import ValueReader, ValueWriter
@@ -34,7 +34,7 @@ class FileProcess:
         self.settings = {"run_dir": "run", "script.command": sys.argv, "cluster.shards": 1}
         self.pid, self.leader_listeners, self.end_listeners = os.getpid(), [], set()
         self.output = mock.MagicMock()
-        self.results = Results("run", others_train=STATE.exists())
+        results.current = results.Results("run", others_train=STATE.exists())
 
 
 class FileWorkers(Workers):

@@ -90,6 +90,7 @@ class Process:
 
     def fail(self, error: BaseException) -> NoReturn:
         """Reports `error` and ends the process. The run ends too, unless a restart might help."""
+        error = refusal_behind(error) or error
         if isinstance(error, Unsupported):
             message = (
                 f"{error}. If the script works under torchrun, `teson torchrun --nproc-per-node "
@@ -145,6 +146,13 @@ def worker() -> Process:
     """Returns this process, for code that never runs under plain `python`."""
     assert current is not None
     return current
+
+
+def refusal_behind(error: BaseException | None) -> Refusal | None:
+    """Returns the Refusal that a script has turned into `error`, as into an exit with a status."""
+    if error is None or isinstance(error, Refusal):
+        return error
+    return refusal_behind(error.__context__)
 
 
 def is_deterministic() -> bool:

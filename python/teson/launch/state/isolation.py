@@ -2,31 +2,39 @@
 
 An item's changes to a module, such as BatchNorm statistics, are undone on the worker that computed
 the item. The changes travel with the item's result, and all workers apply them after the round. A
-change to a tensor that cannot be merged stops the job with an error. step/side_effects.py does the
-same for attributes and all other objects.
+change to another buffer is undone and reported, and the items are then computed in order. A change
+to a tensor without a copy stops the job. step/side_effects.py covers all other objects.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager
+from itertools import accumulate
 from typing import Any
 
 import numpy
 import torch
 
-from teson.launch import Unsupported
+from teson.launch import Refusal
 
 from .holders import WHOLE, Array
 from .model_index import REQUIRES_GRAD, TRAINING, VERSION, ModelIndex, Weights, persistent_buffers
 from .values import is_ordinary, stamp
 
 Changes = dict[str, Any]
+_COPIED_BYTES_MAX = 16 << 20  # of the buffers that a round can put back
 
 
 def no_changes() -> Changes:
     # "numbers" stays empty, but is part of what stored witnesses have hashed.
     return {"statistics": {}, "numbers": {}, "tensors": {}, "trainable": {}}
+
+
+def written_in(reports: list[Changes]) -> str:
+    """Returns a phrase that names a tensor which an item has changed in place, or ""."""
+    names = (each["written"] for each in reports if "written" in each)
+    return next((f"a microbatch changes `{name}`" for name in names), "")
 
 
 def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
@@ -83,17 +91,34 @@ class ItemIsolation:
                 self._names.pop(statistic, None)
         self._vectors = index.spectral_vectors
         buffers = (each for each in self._names if not isinstance(each, torch.nn.Parameter))
-        self._compared = list(buffers) if compares else []
+        self._buffers = list(buffers)
+        self._compared = self._buffers if compares else []
+        self._copies: dict[torch.Tensor, torch.Tensor] = {}  # made before the first item
+        self.keeps_writes = False  # True where every worker computes all items, each only once
 
-    def _refuse(self, tensor: torch.Tensor) -> None:
-        raise Unsupported(
-            f"a microbatch of {self._call} has changed {self._names[tensor]} on one worker only; "
-            "make that change between steps"
-        )
+    def _copy_buffers(self) -> dict[torch.Tensor, torch.Tensor]:
+        buffers = sorted(filter(is_ordinary, self._buffers), key=lambda each: each.nbytes)
+        sizes = accumulate(each.nbytes for each in buffers)
+        small = (each for each, size in zip(buffers, sizes) if size <= _COPIED_BYTES_MAX)
+        return {each: each.detach().clone() for each in small}
+
+    def _take_back(self, tensor: torch.Tensor, changes: Changes) -> None:
+        changes["written"] = self._names[tensor]
+        if self.keeps_writes:
+            return
+        if tensor not in self._copies:
+            raise Refusal(
+                f"a microbatch of {self._call} has changed {self._names[tensor]} on one worker "
+                "only. Make that change between steps, or give --in-order, with which every "
+                "worker computes all microbatches"
+            )
+        tensor.detach().copy_(self._copies[tensor])
 
     @contextmanager
     def item(self) -> Iterator[Changes]:
         """Surrounds an item. Afterwards, the yielded dict has the item's changes."""
+        if not (self._copies or self.keeps_writes or self._may_write):
+            self._copies = self._copy_buffers()
         versions = list(map(VERSION, self._names))
         trained = list(map(REQUIRES_GRAD, self._names))
         modes = list(map(TRAINING, self._modules))
@@ -122,7 +147,7 @@ class ItemIsolation:
                 elif self._may_write:
                     changes["tensors"][index] = tensor.detach()
                 else:
-                    self._refuse(tensor)
+                    self._take_back(tensor, changes)
             if tensor.requires_grad != is_trained:
                 if self._may_write:
                     changes["trainable"][index] = tensor.requires_grad
@@ -130,7 +155,7 @@ class ItemIsolation:
                     tensor.requires_grad_(is_trained)
         for tensor, before in zip(self._compared, stamps):
             if stamp(tensor) != before:
-                self._refuse(tensor)
+                self._take_back(tensor, changes)
 
     @torch.no_grad()
     def merge(self, by_item: list[Changes]) -> None:

@@ -1,10 +1,9 @@
 """Handles a microbatch that uses `.grad`, as by calling `zero_grad()` or by clipping.
 
 In a plain loop, `.grad` holds the gradients of earlier microbatches and steps. Here each microbatch
-starts without gradients, since the microbatch may run on any worker. A step's only microbatch gets
-the earlier gradient of each parameter whose `.grad` the microbatch uses, and the result replaces
-that gradient. Several microbatches cannot see each other's gradients, so Tesón prints a warning
-with the script's line.
+starts without gradients, and its own are added to a lane. If this worker has computed all earlier
+microbatches, a parameter's earlier gradients move back into `.grad` at the microbatch's first use
+of it. Otherwise the use is only reported, and the step is computed again in order (in_order.py).
 """
 
 from __future__ import annotations
@@ -16,72 +15,101 @@ from types import FrameType
 
 import torch
 
-from teson.launch import Refusal
+from teson.launch import Unsupported
 from teson.launch.runtime.call_site import is_adapted, location
 from teson.launch.state.isolation import Changes
 from teson.launch.tensor.gradient_use import GRAD, observing_gradients
 
-from .rounds import Workers, is_power_of_two
+from .gradients import FlatGradients
+from .rounds import Item, Workers
+
+USE = "gradient use"  # In an item's report: the script's first line that has used `.grad`.
+_REPLACED = "replaced gradients"  # the parameters whose earlier gradients the item has taken over
 
 
 class EarlierGradients:
     """The `.grad` of the trainable parameters as one step begins."""
 
-    def __init__(self, parameters: list[torch.Tensor], workers: Workers, microbatches: int) -> None:
+    def __init__(
+        self,
+        parameters: list[torch.Tensor],
+        layout: FlatGradients,
+        workers: Workers,
+        microbatches: int,
+    ) -> None:
         self._parameters = parameters
-        self._workers = workers
+        self._layout = layout
+        self._is_sharded = workers.shards > 1
+        self._is_only = microbatches == 1
         self._gradients = list(map(GRAD.__get__, parameters))
-        self._is_exact = microbatches == workers.shards == 1
-        # Observing is slow, so a loop that clears its gradients between steps is only sampled.
-        is_sampled = microbatches > 1 and is_power_of_two(workers.step)
-        self._is_observed = is_sampled or any(each is not None for each in self._gradients)
+        self.exist = any(each is not None for each in self._gradients)
+        # The next two fields describe a pass over the items in order, by index of the parameter.
+        self._taken: set[int] = set()  # An item has taken over the gradient of earlier steps.
+        self._absent: set[int] = set()  # The earlier items have left no gradient.
 
     @contextmanager
-    def microbatch(self, report: Changes) -> Iterator[None]:
+    def microbatch(self, item: Item, report: Changes) -> Iterator[None]:
         """Surrounds the script's function, and adds the function's uses of `.grad` to `report`."""
 
         def on_use(parameter: torch.Tensor, _: object, frame: FrameType) -> None:
             index = unused.pop(id(parameter), None)
             if index is None:
                 return
-            earlier = self._gradients[index]
-            if not self._is_exact:
-                self._name_use(frame, earlier is not None, report)
-            elif earlier is not None:
-                own = GRAD.__get__(parameter)
-                GRAD.__set__(parameter, earlier.clone() if own is None else earlier + own)
-                report.setdefault("replaced gradients", []).append(index)
+            if self._is_sharded:
+                raise Unsupported(
+                    f"{_script_line(frame)} uses .grad within a microbatch, but under --shards "
+                    "no worker has the gradients of earlier microbatches. Read, clear, scale and "
+                    "clip gradients between steps"
+                )
+            if not self._is_only and USE not in report:
+                report[USE] = _script_line(frame)
+            has_all = self._is_only or item.earlier is not None
+            if has_all and self._give_back(index, item.earlier or []):
+                report.setdefault(_REPLACED, []).append(index)
 
-        observed = self._parameters if self._is_observed else []
+        if item.number == 0:
+            self._taken = set()
+        observed = self._parameters if self.exist or not self._is_only else []
         unused = {id(each): index for index, each in enumerate(observed)}
         with observing_gradients(on_use, set(map(type, observed))) if observed else nullcontext():
             yield
 
-    def _name_use(self, frame: FrameType, has_earlier: bool, report: Changes) -> None:
-        """Adds the line to `report`. Raises Refusal if the line must clear an earlier gradient."""
-        if "gradient use" in report and not has_earlier:
-            return
-        places = (location(each) for each, _ in walk_stack(frame) if not is_adapted(each))
-        place = next((each for each in places if not each.startswith("<")), location(frame))
-        report.setdefault("gradient use", place)
-        if has_earlier and all(GRAD.__get__(each) is None for each in self._parameters):
-            raise Refusal(
-                f"{place} clears or reads .grad before a microbatch's backward pass. The workers "
-                "compute microbatches side by side, so that line cannot reach the gradients of "
-                "earlier steps; move it before job.accumulate()"
-            )
+    def _give_back(self, index: int, sums: list[torch.Tensor]) -> bool:
+        """Adds a parameter's earlier gradients to its `.grad`. Returns whether there were any."""
+        parameter = self._parameters[index]
+        earlier = None if index in self._taken else self._gradients[index]
+        self._taken.add(index)
+        if sums and index not in self._absent:
+            of_items = self._layout.withdraw(sums, index)
+            earlier = of_items if earlier is None else of_items.add_(earlier)
+        if earlier is None:
+            return False
+        own = GRAD.__get__(parameter)
+        GRAD.__set__(parameter, earlier.clone() if own is None else earlier + own)
+        return True
 
-    def drop_replaced(self, reports: list[Changes]) -> None:
-        """Clears each `.grad` that the step's sum already accounts for."""
-        for index in reports[0].get("replaced gradients", ()):
-            self._parameters[index].grad = None
+    def end_microbatch(self, item: Item, report: Changes, unused: list[int]) -> None:
+        """Takes the indices of the parameters for which an item has left no gradient."""
+        self._absent = _still_absent(self._absent if item.number else set(unused), report, unused)
 
-    def finish(self, reports: list[Changes]) -> None:
-        """Warns of the lines that have used `.grad`, and frees the earlier gradients."""
+    def settle(self, reports: list[Changes], unused: list[list[int]]) -> set[int]:
+        """Clears each `.grad` that the step's sum includes. Returns the indices that it lacks."""
+        absent = set(unused[0])
+        for report, of_item in zip(reports, unused):
+            absent = _still_absent(absent, report, of_item)
+            for index in report.get(_REPLACED, ()):
+                self._parameters[index].grad = None
+        return absent
+
+    def free(self) -> None:
         self._gradients = []
-        self._workers.warn_once(
-            [each["gradient use"] for each in reports if "gradient use" in each],
-            "reads or clears .grad within a microbatch, where it holds only that microbatch's "
-            "gradient. In a plain loop it also holds the earlier ones', so results may differ. "
-            "Clear, scale and clip gradients between steps, or use `teson torchrun`",
-        )
+
+
+def _still_absent(before: set[int], report: Changes, unused: list[int]) -> set[int]:
+    """An item that has taken over a gradient may also have cleared it."""
+    return before.union(report.get(_REPLACED, ())).intersection(unused)
+
+
+def _script_line(frame: FrameType) -> str:
+    places = (location(each) for each, _ in walk_stack(frame) if not is_adapted(each))
+    return next((each for each in places if not each.startswith("<")), location(frame))

@@ -111,6 +111,8 @@ class FlatGradients:
     def __init__(self, names: TensorNames, may_overlap: bool | None, device: torch.device) -> None:
         """`may_overlap` is None while that is not known."""
         self.may_overlap = may_overlap
+        # The last item has changed this parameter's gradient after its all-reduce had begun.
+        self.changed_late = ""
         self._device = device
         self._parameters = list(names)
         self._names = list(names.values())
@@ -239,6 +241,7 @@ class FlatGradients:
         Afterwards, the yielded list has the indices of the parameters without a gradient. `.grad`
         is left as it was, since an audit recomputes an item after the step's sum is in `.grad`."""
         listener = item.listener if self.may_overlap else None
+        self.changed_late = ""
         if item.gradient and item.is_first:
             item.gradient.release()
         earlier = self._exchange([None] * len(self._parameters))
@@ -287,7 +290,7 @@ class FlatGradients:
             self.may_overlap = False
 
     def _check_unchanged(self, bucket: range, seen: _Seen, overlaps: bool) -> None:
-        """Ends the overlap if the script has changed a gradient, or refuses if that is too late."""
+        """Ends the overlap if the script has changed a gradient. Refuses if that was freed."""
         for index, gradient, old, version in zip(bucket, self._gradients(bucket), *seen):
             if gradient is old and gradient._version == version:
                 continue
@@ -295,11 +298,7 @@ class FlatGradients:
             if isinstance(old, SentGradient):
                 raise Refusal(SENT)
             if overlaps:
-                raise Refusal(
-                    f"the gradient of {self._names[index]} has changed after its all-reduce "
-                    "had begun, as by a second backward(); pass overlap=False to "
-                    "job.accumulate(), or set TESON_NO_OVERLAP=1"
-                )
+                self.changed_late = self._names[index]
 
     @torch.no_grad()
     def take(self, total: torch.Tensor, unused: set[int], borrows: bool) -> None:
@@ -329,6 +328,17 @@ class FlatGradients:
             parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index, None))
         else:
             parameter.grad.add_(self._summed(total, index, None).to(parameter.device))
+
+    @torch.no_grad()
+    def withdraw(self, sums: list[torch.Tensor], index: int) -> torch.Tensor:
+        """Returns a parameter's total gradient in the buffers `sums`, and zeroes it there."""
+        parameter = self._parameters[index]
+        total = torch.zeros_like(parameter, dtype=torch.float32, requires_grad=False)
+        for flat in sums:
+            view = self._view(flat, index)
+            total += view.to(total.device)
+            view.zero_()
+        return total.to(parameter.dtype)
 
     def checksums(self, flat: torch.Tensor) -> dict[str, list[int]]:
         """Returns those of each parameter's gradient, by shard. All shards call it."""

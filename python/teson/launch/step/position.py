@@ -53,6 +53,12 @@ class LoopFrame:
         self.counts[int(kind)] = self.counts.get(kind, 0) + 1
         self.logged_bytes += sum(map(len, values))
 
+    def amend(self, values: list[bytes]) -> None:
+        """Replaces the latest round's results, after its items were computed again in order."""
+        kind, discarded = self.rounds[-1]
+        self.rounds[-1] = kind, values
+        self.logged_bytes += sum(map(len, values)) - sum(map(len, discarded))
+
     def log_exit(self, loop: int, random_state: RandomState, results: dict[str, bytes]) -> None:
         """Records what an inner loop has left. Only the latest loops keep their random state."""
         self.exits[loop] = random_state, results

@@ -296,6 +296,27 @@ class Quorum(Workers):
         appends.current.end_stretch()
         self._barrier()
 
+    @contextmanager
+    def computing_all(self) -> Iterator[bool]:
+        self._barrier()
+        self._name_appends()
+        leads = self.leads if self.has_leader else self._process.is_first_worker
+        writes = leads and not self._is_repeated
+        if writes:
+            self._align_logs()
+        yield writes
+        appends.current.end_stretch()
+        self._barrier()
+
+    @contextmanager
+    def ending_at_refusal(self) -> Iterator[None]:
+        try:
+            yield
+        except Refusal as refusal:
+            if self.call:  # A replicated actor's caller gets the error.
+                raise
+            self._process.fail(refusal)
+
     def without_appends(self) -> AbstractContextManager[None]:
         return self._logs.without_appends()
 

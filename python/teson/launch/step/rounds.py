@@ -80,6 +80,38 @@ class Item(NamedTuple):
     listener: GradientListener | None = None
     ranks: int = 1
     is_audit: bool = False
+    # If this worker has computed all earlier items, their gradients are in these buffers.
+    earlier: list[torch.Tensor] | None = None
+
+
+def sum_in_order(
+    count: int,
+    lanes: int,
+    compute: Callable[[Item], bytes],
+    allocate: Callable[[], torch.Tensor],
+    park: Callable[[torch.Tensor], torch.Tensor] = lambda buffer: buffer,
+) -> tuple[torch.Tensor, list[bytes]]:
+    """Computes a step's items in this process, and returns their summed gradient and results.
+
+    The sum follows the lane tree, and so has the bits that any number of workers get. `park` may
+    move a finished lane to other memory."""
+    lanes = min(count, lanes)
+    results: list[bytes] = []
+
+    def total(first: int, end: int, earlier: list[torch.Tensor]) -> torch.Tensor:
+        if end - first > 1:
+            middle = first + (1 << (end - first - 1).bit_length() - 1)
+            left = total(first, middle, earlier)
+            return left.add_(total(middle, end, [*earlier, left]))
+        buffer = LaneBuffer(allocate)
+        numbers = range(first * count // lanes, end * count // lanes)
+        for number in numbers:
+            is_first = number == numbers[0]
+            sums = earlier if is_first else [*earlier, buffer.flat]
+            results.append(compute(Item(number, buffer, is_first, earlier=sums)))
+        return park(buffer.flat)
+
+    return total(0, lanes, []), results
 
 
 @dataclasses.dataclass
@@ -199,6 +231,14 @@ class Workers:
         """Surrounds items that are computed again, whose output is not shown."""
         return nullcontext()
 
+    def computing_all(self) -> AbstractContextManager[bool]:
+        """Surrounds items that every worker computes. Yields whether this one writes their logs."""
+        return nullcontext(True)
+
+    def ending_at_refusal(self) -> AbstractContextManager[None]:
+        """Surrounds a round, whose Refusal must end the run even if the script would catch it."""
+        return nullcontext()
+
     def without_appends(self) -> AbstractContextManager[None]:
         """Surrounds a block in which the main process appends the same lines to the open logs."""
         return nullcontext()
@@ -215,20 +255,10 @@ class Workers:
         count = len(round_.items)
         if round_.take_gradient is None:
             return [round_.compute(Item(number)) for number in range(count)]
-        lanes = min(count, LANES_DEFAULT)
-        values: list[bytes] = []
-
-        # Summing along the lane tree makes the result bitwise identical to that of `teson launch`.
-        def total(first: int, end: int) -> torch.Tensor:
-            if end - first > 1:
-                middle = first + (1 << (end - first - 1).bit_length() - 1)
-                return total(first, middle).add_(total(middle, end))
-            gradient = torch.empty(round_.elements, dtype=torch.float32, device=self.device)
-            numbers = range(first * count // lanes, end * count // lanes)
-            buffer = LaneBuffer(lambda: gradient)
-            values.extend(round_.compute(Item(n, buffer, n == numbers[0])) for n in numbers)
-            return gradient
-
-        round_.take_gradient(total(0, lanes), values)
+        allocate = functools.partial(
+            torch.empty, round_.elements, dtype=torch.float32, device=self.device
+        )
+        total, values = sum_in_order(count, LANES_DEFAULT, round_.compute, allocate)
+        round_.take_gradient(total, values)
         self.step += 1
         return values

@@ -23,10 +23,11 @@ from teson.launch.files import read_only
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.attributes import unkept_attributes
-from teson.launch.state.isolation import ItemIsolation, no_changes
+from teson.launch.state.isolation import Changes, ItemIsolation, no_changes, written_in
 from teson.launch.state.registry import StateRegistry, UncomparedState
 from teson.launch.state.values import ValueWriter, all_from_bytes, digest, from_bytes
 
+from . import in_order
 from .expert_routing import layers_for
 from .position import took_another_path
 from .rounds import Claims, Item, Round, RoundKind, Version, Workers
@@ -135,7 +136,16 @@ class StepRunner:
     def step(
         self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None
     ) -> list[T]:
-        """Runs a round that adds the items' gradients to `.grad`, and returns their values."""
+        """Runs a round that adds the items' gradients to `.grad`, and returns their values.
+
+        Every worker calls it with equal items, between two boundaries of a loop. It returns once
+        the step is committed, whichever workers die meanwhile."""
+        with self.workers.ending_at_refusal():
+            return self._step(function, items, overlap, steps_left)
+
+    def _step(
+        self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None
+    ) -> list[T]:
         number = self.workers.step  # A trial repeats items after the step has been counted.
 
         def run_item(index: int) -> T:
@@ -147,6 +157,7 @@ class StepRunner:
         effects = self.script.surroundings.side_effects(
             RoundKind.accumulate, claims["call"], items.copy()
         )
+        ordering = self.script.surroundings.ordering
         step = TrainingStep(
             call=self._describe(claims),
             function=run_item,
@@ -157,6 +168,7 @@ class StepRunner:
             sharding=self.sharding,
             effects=effects,
             load=partial(self._load_input, items, effects),
+            is_suspect=claims["the code"] in ordering.streaks,
         )
         if not self._is_checked:
             self.registry.check()
@@ -164,6 +176,10 @@ class StepRunner:
                 self.workers.warn(loss)
             self._is_checked = True
         claims["the trainable parameters"] = digest(repr(step.gradients.layout()))
+        is_computed = self.workers.may_restart and not self.script.position.target
+        if is_computed and ordering.is_due(claims["the code"]):
+            claims["the order of the items"] = "fixed"
+            step.compute_in_order()
         round_ = Round(
             kind=RoundKind.accumulate,
             claims=claims,
@@ -175,6 +191,10 @@ class StepRunner:
             repeat=step.repeat,
         )
         results = self.script.run(round_)
+        if is_computed:
+            ordering.note(claims["the code"], step.cause_of_order, len(items))
+        if amended := step.review():
+            self.script.position.frames[-1].amend(amended)
         values = step.finish(results)
         if overlap:
             self._may_overlap = step.gradients.may_overlap
@@ -227,9 +247,16 @@ class StepRunner:
         and the items get the seeds that they would get in a single round."""
         if self.is_local or not items:
             return [function(index) for index in range(len(items))]
+        with self.workers.ending_at_refusal():
+            return self._run_round(kind, function, items, first)
+
+    def _run_round(
+        self, kind: RoundKind, function: Callable[[int], T], items: list[Any], first: int
+    ) -> list[T]:
         claims = _claims(kind)
         call = self._describe(claims)
         isolation = ItemIsolation(self.registry.index(), call, may_write=kind == RoundKind.once)
+        isolation.keeps_writes = not self.workers.may_restart
         inputs = items.copy()
         effects = self.script.surroundings.side_effects(kind, claims["call"], inputs, first > 0)
         frame = self.script.position.frames[-1]
@@ -264,13 +291,33 @@ class StepRunner:
                 effects.drop_input(item.number)
             return result
 
-        round_ = Round(kind, claims, items, compute_and_free, is_continued=first > 0)
-        serialized = self.script.run(round_)
-        values, by_item = zip(*all_from_bytes(serialized, self.workers.device))
-        effects.finish(list(by_item), None if self.script.position.target else observe)
-        isolation.merge(list(by_item))
+        def compute_in_order(is_repeat: bool) -> list[bytes]:
+            isolation.keeps_writes = True
+            with effects.in_order(is_repeat):
+                shards = self.workers.shards
+                return [compute_and_free(Item(n, ranks=shards)) for n in range(len(items))]
+
+        def pass_on(item: Item) -> bytes:
+            has_item = not self.sharding or self.sharding.group.rank < item.ranks
+            return ordered[item.number] if has_item else b""
+
+        self.script.join()
+        is_computed = self.workers.may_restart and not self.script.position.target
+        is_forced = is_computed and in_order.IS_FORCED and kind == RoundKind.map
+        ordered = compute_in_order(is_repeat=False) if is_forced else []
+        run = pass_on if ordered else compute_and_free
+        serialized = self.script.run(Round(kind, claims, items, run, is_continued=first > 0))
+        values, reports = _unpacked(serialized, self.workers.device)
+        has_written = is_computed and not ordered and written_in(reports)
+        if has_written or not effects.review(reports, observe if is_computed else None):
+            serialized = compute_in_order(is_repeat=True)
+            self.script.position.frames[-1].amend(serialized)
+            values, reports = _unpacked(serialized, self.workers.device)
+            effects.review(reports, observe)
+        effects.finish(reports)
+        isolation.merge(reports)
         self.script.surroundings.release()
-        return list(values)
+        return values
 
     def once(self, function: Callable[[], T]) -> T:
         """Calls `function` on the leader, and returns its value on all workers."""
@@ -376,6 +423,12 @@ class StepRunner:
         if self.workers.call:  # The run would count as completed, and could not be resumed.
             raise Refusal("a replicated actor cannot exit; return, and let its owner call stop()")
         self.workers.end()
+
+
+def _unpacked(results: list[bytes], device: torch.device) -> tuple[list[Any], list[Changes]]:
+    """Returns the values and the reports of items without gradients."""
+    values, reports = zip(*all_from_bytes(results, device))
+    return list(values), list(reports)
 
 
 def _claims(kind: RoundKind, name: str = "") -> Claims:

@@ -7,9 +7,10 @@ the earlier items, as plain Python does.
 
 Several workers compute items in parallel, so they need an ordering check, called a *trial*: each
 worker computes the round's first items in order. If the order changes a result, the items depend on
-each other, and the job stops with an error. Otherwise the trial shows which merge rule, such as a
-sum or a maximum, reproduces each variable. Trials recur at growing intervals, and whenever a new
-variable changes or the remaining candidate rules disagree.
+each other, and the whole round is computed in order (in_order.py). Otherwise the trial shows which
+merge rule, such as a sum or a maximum, reproduces each variable. A variable without a rule needs
+the order too. Trials recur at growing intervals, and whenever a new variable changes or the
+remaining candidate rules disagree.
 
 The shards of a replica must compute a trial together, although variables such as timers may differ
 between shards. The shards therefore agree on each decision to compute an item.
@@ -26,11 +27,10 @@ from typing import Any, Callable
 
 import torch
 
-from teson.launch import Unsupported, compat
+from teson.launch import Refusal, compat
 from teson.launch.calls import Failure
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
 from teson.launch.files.open_logs import without_logs
-from teson.launch.runtime.process import is_deterministic
 from teson.launch.state.census import (
     Census,
     Place,
@@ -70,6 +70,7 @@ _TRIAL_SPACING = 8  # The step number grows by about this factor between periodi
 _TRIAL_ITEMS = 4  # A trial takes this many items, and then all if a merge rule is still ambiguous.
 _FAR_AHEAD = 1_000_003  # A trial adds this to a counter, to pass thresholds such as a warm-up.
 _TOO_LARGE = ("too large",)  # This marker replaces a value that is too large to send.
+_REPLACED = "replaced"  # This ends the label of a place within an object that the items replace.
 
 # An effect is a holder's path, the changed key, the new value, and the old value if it is a scalar.
 Effect = tuple[Path, Hashable, Packed, Any]
@@ -84,6 +85,8 @@ class Findings:
         # of round, are equal on all workers. Checkpoints store both.
         self.rules: dict[Path, list[str]] = {}
         self.next_trials: dict[str, int] = {}
+        # Items that change all variables of one of these lists depend on each other.
+        self.dependences: list[list[Path]] = []
 
         self.rounds = collections.Counter[str]()  # the number of rounds so far, by call
         self.set_up = set[str]()  # the names of variables whose changes have stayed on this worker
@@ -114,6 +117,7 @@ class SideEffects:
         self._by_item: Values = {}  # for each changed place, its value after each item
         self._labels: dict[Place, Path] = {}  # each place's key in `Findings.rules`
         self._final: Values | None = None  # the values after all items, if all ran here in order
+        self._merged: Values = {}  # what `review` has found for `finish` to assign
         self._dropped: list[Place] = []  # the places whose values were too large to send
         self._is_ahead = False  # True while an item runs with advanced counters and has not raised.
         self._inputs: dict[int, Backup] = {}  # the original inputs that items changed in place
@@ -151,6 +155,21 @@ class SideEffects:
             self._final = self._latest
         if self._latest or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
+            if self.findings.dependences:
+                report.update(dependences=self.findings.dependences)
+
+    @contextlib.contextmanager
+    def in_order(self, is_repeat: bool) -> Iterator[None]:
+        """Surrounds all items of the round, which every worker computes as a single one would."""
+        self._is_alone = self._runs_in_order = True
+        self._dropped = []
+        if is_repeat:
+            with self._repeating():
+                yield
+            return
+        with self.workers.computing_all() as writes:
+            with contextlib.nullcontext() if writes else self._without_logs():
+                yield
 
     def take_input(self, number: int, batch: object) -> None:
         """Takes a batch that was loaded between items. Loading's changes are no item's effects."""
@@ -168,7 +187,7 @@ class SideEffects:
         """An item that changes its input in place gets the original when it runs again."""
         if number in self._inputs:
             self._inputs[number].restore()
-        if self._is_alone or not (self._is_thorough or self.findings.changes_inputs):
+        if not (self._is_thorough or self.findings.changes_inputs):
             yield
             return
         backup = Backup(self.items[number])
@@ -182,12 +201,14 @@ class SideEffects:
     def _repeating(self) -> Iterator[None]:
         """Surrounds the items of a trial, which must leave no trace in tensors and logs."""
         backup = Backup([each.value for each in self._written])
-        # Another thread's lines would be lost.
-        logs = without_logs(each.value for each in self.census.holders.values())
-        with self.workers.repeating():
-            with contextlib.nullcontext() if self.findings.has_threads else logs:
-                yield
+        with self.workers.repeating(), self._without_logs():
+            yield
         backup.restore()
+
+    def _without_logs(self) -> contextlib.AbstractContextManager[None]:
+        if self.findings.has_threads:  # Another thread's lines would be lost.
+            return contextlib.nullcontext()
+        return without_logs(each.value for each in self.census.holders.values())
 
     @contextlib.contextmanager
     def calling(self, report: Changes) -> Iterator[None]:
@@ -240,8 +261,9 @@ class SideEffects:
                 setups.append(place)
         if not self._is_alone:
             unshared = [place for place in staying if place not in setups]
+            self._refuse_iterators(unshared)
             self._warn(list(orders), "got another order of keys on one worker only")
-            problem = "cannot be shared with the others"
+            problem = "cannot be shared with the others. --in-order avoids that"
             if self.findings.has_threads:  # A callback's data still travels with its event.
                 problem = "may not reach the others, since a thread of the script may be using it"
             self._warn(unshared, f"changed on one worker only, and {problem}")
@@ -254,6 +276,16 @@ class SideEffects:
         for holder, key in setups:
             holder.changes[key] = Change.UNUSED
         return effects
+
+    def _refuse_iterators(self, unshared: list[Place]) -> None:
+        """An iterator cannot be rewound, so the round cannot be computed again in order."""
+        names = [holder.name(key) for holder, key in unshared if type(holder) is Cursor]
+        if names and self.kind == RoundKind.accumulate and not self.findings.has_threads:
+            raise Refusal(
+                f"a microbatch advances {listed(names)}, and each worker would get the same "
+                "values. Take them between steps, or give --in-order, with which every worker "
+                "computes all microbatches"
+            )
 
     def _staying(self, values: Values, objects: dict[Place, bool]) -> list[Place]:
         """Returns the places whose changes stay on this worker instead of being undone and sent.
@@ -292,41 +324,33 @@ class SideEffects:
         self.findings.set_up.add(holder.name(key))
         return is_first and not holder.is_scripts_own()
 
-    def finish(self, reports: list[Changes], observe: Observe | None) -> None:
-        """Applies the changes of all items. Raises Unsupported if the items depend on each other.
+    def review(self, reports: list[Changes], observe: Observe | None) -> bool:
+        """Merges the items' changes for `finish`. Returns False if the items need their order.
 
+        It may compute items again, so the script's state must be that from before the round.
         `observe` is None on a restarted worker that replays the round to reach a saved position."""
-        self.workers.warn_once(
-            [name for each in reports for name in each.get("tables", ())],
-            "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
-            "RoPE scaling, only one worker gives plain Python's result",
-        )
-        failure = next((each["failure"] for each in reports if "failure" in each), None)
-        if not failure and any("effects" in each for each in reports):
-            self._apply(reports, observe)
-        # A round is part of a reference cycle, and must not keep activations until a collection.
-        self._latest = {}
-        self._by_item = {}
-        self._final = None
-        self._inputs = {}
-        if failure and self.workers.call:
-            self.workers.call.fail_round(failure)
-
-    def _apply(self, reports: list[Changes], observe: Observe | None) -> None:
-        is_complete = reports[-1].get("is_cumulative")
+        self._merged = {}
+        if any("failure" in each for each in reports):
+            return True
+        if not any("effects" in each for each in reports):
+            return True
+        is_complete = not needs_merging(reports)
         if is_complete and self._final is not None:
-            assign_all(self._final)
+            self._merged = self._final
             # After its first step, a single worker repeats no item, and needs no old values.
-            if self.kind == RoundKind.accumulate and not self.findings.has_threads:
+            is_single = self.workers.count == 1 and not self.findings.has_threads
+            if self.kind == RoundKind.accumulate and is_single:
                 self.census.unrecorded |= self._activations
-            return
+            return True
         self.census.unrecorded.clear()  # The run may have grown.
         if self._is_thorough is None:
             self.census.update(is_thorough=False)
         dropped = self._unpack(reports)
-        merged = self._merge(None if is_complete else observe)
-        for holder, key in list(filter(self._goes_with_dropped, merged)):
-            del merged[holder, key]
+        if observe and not is_complete and not self._are_independent(observe):
+            return False
+        self._merged = self._merge()
+        for holder, key in list(filter(self._goes_with_dropped, self._merged)):
+            del self._merged[holder, key]
             dropped.append(holder.name(key))
         if observe:
             self.workers.warn_once(
@@ -335,7 +359,42 @@ class SideEffects:
                 "unknown to the other workers, or has changed together with such a value. Later "
                 "code may see its old value",
             )
-        assign_all(merged)
+        return True
+
+    def shared_dependence(self, reports: list[Changes]) -> str:
+        """Returns why the items need their order, or "", from their reports alone.
+
+        A worker's own findings may differ from its peers', as after a trial of a timer."""
+        known = [labels for each in reports for labels in each.get("dependences", ())]
+        names = {}
+        for report in reports if known else ():
+            for path, key, *_ in report.get("effects", ()):
+                with contextlib.suppress(KeyError):
+                    holder = self.census.find(path)
+                    names[_label(holder, path, key)] = holder.name(key)
+        for labels in known:
+            if names.keys() >= set(labels):
+                changed = listed(names[each] for each in labels)
+                return f"a microbatch changes {changed}, and the next one builds on that"
+        return ""
+
+    def finish(self, reports: list[Changes]) -> None:
+        """Applies the changes that `review` has merged, or raises a failed item's exception."""
+        self.workers.warn_once(
+            [name for each in reports for name in each.get("tables", ())],
+            "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
+            "RoPE scaling, only one worker or --in-order gives plain Python's result",
+        )
+        assign_all(self._merged)
+        # A round is part of a reference cycle, and must not keep activations until a collection.
+        self._merged = {}
+        self._latest = {}
+        self._by_item = {}
+        self._final = None
+        self._inputs = {}
+        failure = next((each["failure"] for each in reports if "failure" in each), None)
+        if failure and self.workers.call:
+            self.workers.call.fail_round(failure)
 
     def _unpack(self, reports: list[Changes]) -> list[str]:
         """Reads the items' changes into `_by_item`, and returns the names of dropped variables."""
@@ -365,7 +424,7 @@ class SideEffects:
         # The rules learnt for an object that the items replace must not apply to its successor.
         for holder, key in self._labels:
             if (holder.parent, holder.key) in self._labels and not _is_trl_sum(holder, key):
-                self._labels[holder, key] += ("replaced",)
+                self._labels[holder, key] += (_REPLACED,)
         incomplete = {holder.owner() for holder, _ in self._dropped}
         for place in list(self._by_item):  # The length of a module's table goes with the table.
             if _is_of_module(place) and place[0].owner() in incomplete:
@@ -376,10 +435,7 @@ class SideEffects:
         """Labels a changed variable. Returns its holder, its value, and that as a known sum."""
         holder = self.census.find(path)
         old = holder.get(key)
-        # The entries of a growing or long table share their rules.
-        is_added = old is MISSING and type(key) is not str
-        is_one_of_many = is_added or holder.size() > LONG
-        label = self._labels[holder, key] = *path, None if is_one_of_many else key
+        label = self._labels[holder, key] = _label(holder, path, key)
         return holder, old, _scalar(old) if self.findings.rules.get(label) == ["sum"] else None
 
     def _goes_with_dropped(self, place: Place) -> bool:
@@ -395,64 +451,111 @@ class SideEffects:
         is_growing = any(type(key) is not str or key == WHOLE for key in keys)
         return not is_sum or is_growing or isinstance(holder.value, set)
 
-    def _merge(self, observe: Observe | None) -> Values:
-        """Returns the merged value of each changed place, and holds a trial if one is due.
+    def _rules_of(self, place: Place) -> list[str]:
+        if _is_trl_sum(*place):
+            return ["sum"]
+        return self.findings.rules.get(self._labels[place], list(RULES))
 
-        Without `observe`, no trial is held, and the known merge rules stay as they are."""
-        by_place = self._by_item
+    def _options(self, place: Place) -> list[Any]:
+        """Returns the place's merged value under each rule that the trials have left."""
+        return list(predictions(self._rules_of(place), _old(place), self._by_item[place]).values())
+
+    def _is_open(self, place: Place) -> bool:
+        """Whether only a trial can tell the place's merged value."""
+        options = self._options(place)
+        if not options:
+            return not self._is_discarded(place[0])
+        return not all(_agree(place, options[0], other) for other in options)
+
+    def _merge(self) -> Values:
+        """Returns the merged value of each changed place."""
+        merged: Values = {}
+        for place, values in self._by_item.items():
+            rule = _default_rule(place)
+            options = self._options(place) or [predictions([rule], _old(place), values)[rule]]
+            merged[place] = options[0]
+        return merged
+
+    def _are_independent(self, observe: Observe) -> bool:
+        """Whether merging gives plain Python's result. Holds a trial if one is due."""
+        findings = self.findings
         labels = self._labels
-        rules = self.findings.rules if observe else dict(self.findings.rules)
-        rules.update({label: ["sum"] for place, label in labels.items() if _is_trl_sum(*place)})
-        doubtful = [place for place in labels if not _is_trl_sum(*place)]
-        is_due = self.workers.step >= self.findings.next_trials.get(self.kind.name, 0)
+        changed = {label[:-1] if label[-1] == _REPLACED else label for label in labels.values()}
+        is_known = any(changed.issuperset(each) for each in findings.dependences)
+        is_due = self.workers.step >= findings.next_trials.get(self.kind.name, 0)
         is_due &= not self.is_continued
-        for label in labels.values():
-            is_due |= label not in rules
-            rules.setdefault(label, list(RULES))
-
-        def options(place: Place) -> dict[str, Any]:
-            return predictions(rules[labels[place]], _old(place), by_place[place])
-
-        def is_open(place: Place) -> bool:
-            results = list(options(place).values())
-            return not all(_agree(place, results[0], other) for other in results)
+        for place, label in labels.items():
+            is_due |= label not in findings.rules
+            findings.rules[label] = self._rules_of(place)
+        doubtful = [place for place in labels if not _is_trl_sum(*place)]
 
         # The first round of a kind may set things up, so the second has a trial too.
-        is_first = self.kind.name not in self.findings.next_trials
+        is_first = self.kind.name not in findings.next_trials
         next_trial = 0 if is_first else _TRIAL_SPACING * (self.workers.step - 1)
-        merged: Values = {}
         for count in sorted({min(_TRIAL_ITEMS, self.count), self.count}):
-            wants_trial = bool(doubtful) and (is_due or any(map(is_open, by_place)))
-            if not observe or not any(self.workers.of_shards(wants_trial)):
-                break
-            self.findings.next_trials[self.kind.name] = next_trial
-            observed = self._hold_trial(observe, count, doubtful)
-            own = self._repeat_with_own_batches(observe, count)
-            for place in by_place.keys() & doubtful:
-                right = observed.get(place, _old(place))
-                values = [each.get(place, _old(place)) for each in own] or by_place[place][:count]
-                results = predictions(rules[labels[place]], _old(place), values)
-                rules[labels[place]] = [k for k in results if _agree(place, results[k], right)]
-            self._advance_counters(observe, [p for p in doubtful if rules[labels[p]] == ["sum"]])
-            # Some places change only when one item follows another, and so cannot be merged.
-            self._report_unmerged([p for p in observed if p not in labels and not _is_trl_sum(*p)])
-            # No rule makes an object that the first item creates and the others fill.
-            is_due = any(_old(place) is MISSING and not options(place) for place in by_place)
-            if count == self.count:
-                merged = {place: observed.get(place, _old(place)) for place in by_place}
+            wants_trial = bool(doubtful) and (is_due or any(map(self._is_open, self._by_item)))
+            knows, wants = map(any, zip(*self.workers.of_shards([is_known, wants_trial])))
+            if knows or not wants:
+                return not knows
+            findings.next_trials[self.kind.name] = next_trial
+            culprits = self._hold_trial(observe, count, doubtful)
+            if any(self.workers.of_shards(bool(culprits))):
+                findings.dependences += ([_label(h, h.path(), k) for h, k in x] for x in culprits)
+                # Some culprits may be innocent, and go on changing without the others.
+                findings.next_trials[self.kind.name] = 0
+                return False
+            is_due = False
+        return not any(self.workers.of_shards(any(map(self._is_open, self._by_item))))
 
-        unmerged = []
-        for place, values in by_place.items():
-            if results := options(place):
-                merged[place] = next(iter(results.values()))
-            elif place not in merged:
-                unmerged.append(place)
-                # A list gets all that was appended, and anything else its last change.
-                rule = "sum" if type(place[0]) is Elements and place[1] == WHOLE else "last change"
-                merged[place] = predictions([rule], _old(place), values)[rule]
-        if observe:
-            self._report_unmerged([place for place in unmerged if not self._is_discarded(place[0])])
-        return merged
+    def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> list[list[Place]]:
+        """Computes the first `count` items in order, and keeps the merge rules that are right.
+
+        Returns the groups of places through which items depend on each other."""
+        observed = self._changes_in_order(observe, count)
+        if observed is None:
+            return [places]
+        # A trial must compare the items in order with the same items alone.
+        has_own_batches = any(self.workers.of_shards(has_unrepeatable_data()))
+        own = self._changes_alone(observe, count) if has_own_batches else []
+        unmerged = {}
+        for place in self._by_item.keys() & places:
+            old = _old(place)
+            values = [each.get(place, old) for each in own] or self._by_item[place][:count]
+            results = predictions(self._rules_of(place), old, values)
+            right = observed.get(place, old)
+            rules = [name for name in results if _agree(place, results[name], right)]
+            self.findings.rules[self._labels[place]] = rules
+            if not rules and not self._is_discarded(place[0]):
+                unmerged[place] = values
+
+        sums = [place for place in places if self._rules_of(place) == ["sum"]]
+        if (counters := self._advance_counters(observe, sums)) is not None:
+            return [counters or places]
+        # Some places change only when one item follows another.
+        hidden = {each for each in observed if each not in self._labels and not _is_trl_sum(*each)}
+        if any(self.workers.of_shards(bool(hidden))):
+            if hidden.intersection(self._changes_in_order(observe, count) or ()):
+                return [places]
+        return [[place] for place in self._repeatable(observe, count, unmerged)]
+
+    def _repeatable(self, observe: Observe, count: int, unmerged: Values) -> list[Place]:
+        """Returns the places that get the same values again. No order makes a timer exact."""
+        if not any(self.workers.of_shards(bool(unmerged))):
+            return []
+        again = self._changes_alone(observe, count)
+        timers = [
+            place
+            for place, values in unmerged.items()
+            if not all(_agree(place, x, y.get(place, _old(place))) for x, y in zip(values, again))
+        ]
+        for place in timers:
+            self.findings.rules[self._labels[place]] = [_default_rule(place)]
+        self._warn(
+            timers,
+            "differs each time that a microbatch runs, as a timer does, so Tesón could not check "
+            "how to merge it. A list gets all appends, and anything else its last change",
+        )
+        return [place for place in unmerged if place not in timers]
 
     def _is_discarded(self, holder: Holder) -> bool:
         """Whether the items have replaced the only reference to an object, as to a scratch dict."""
@@ -461,9 +564,8 @@ class SideEffects:
             return False
         return (parent, holder.key) in self._by_item
 
-    def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> Values:
-        """Returns the changes that the first `count` items make when they run in order."""
-        step = self.workers.step
+    def _changes_in_order(self, observe: Observe, count: int) -> Values | None:
+        """Returns what the first `count` items change in order, or None if that alters a result."""
         with self._repeating():
             self._runs_in_order = True
             in_order = [observe(number) for number in range(count)]
@@ -474,15 +576,11 @@ class SideEffects:
                 alone = observe(number)
                 # A result that does not even repeat, as with a clock, proves nothing.
                 if alone != in_order[number] and alone == observe(number):
-                    raise _dependence(places, f"in step {step} that changes a later one's result")
+                    return None
         return observed
 
-    def _repeat_with_own_batches(self, observe: Observe, count: int) -> list[Values]:
-        """Returns each item's changes on this worker, if its batches may not be the owners'.
-
-        A trial must compare the items in order with the same items alone."""
-        if not any(self.workers.of_shards(has_unrepeatable_data())):
-            return []
+    def _changes_alone(self, observe: Observe, count: int) -> list[Values]:
+        """Returns the changes that each of the first `count` items makes on this worker."""
         changes = []
         with self._repeating():
             for number in range(count):
@@ -490,12 +588,12 @@ class SideEffects:
                 changes.append(self._latest)
         return changes
 
-    def _advance_counters(self, observe: Observe, sums: list[Place]) -> None:
-        """Finds a counter that will change a result only later, as at the end of a warm-up."""
+    def _advance_counters(self, observe: Observe, sums: list[Place]) -> list[Place] | None:
+        """Returns counters that will change a result only later, as at the end of a warm-up."""
         ahead = {place: _old(place) + _FAR_AHEAD for place in sums if type(_old(place)) is int}
         most = max(self.workers.of_shards(len(ahead)))
         if not most:
-            return
+            return None
         with self._repeating():
             present = observe(0)
             assign_all(ahead)  # The advance is undone with the item's own changes.
@@ -504,24 +602,21 @@ class SideEffects:
             has_failed = not all(self.workers.of_shards(self._is_ahead))
             self._is_ahead = False
             if not has_failed and later != present == observe(0):
-                raise _dependence(list(ahead), "its result depends on that count")
-        if has_failed and most > 1:  # An index must not hide another counter's threshold.
-            for index in range(most):
-                self._advance_counters(observe, list(ahead)[index : index + 1])
-
-    def _report_unmerged(self, places: list[Place]) -> None:
-        of_model = list(filter(_is_of_module, places))
-        if of_model and is_deterministic():
-            raise _dependence(of_model, "the next one builds on that")
-        self._warn(
-            places,
-            "will differ from plain Python's value, since microbatches run side by side and each "
-            "builds on the last one's change. Only sums, extremes, appends and assignments are "
-            "merged. If the training depends on it, use one worker or `teson torchrun`",
-        )
+                return list(ahead)
+        # An index must not hide another counter's threshold.
+        for index in range(most) if has_failed and most > 1 else ():
+            found = self._advance_counters(observe, list(ahead)[index : index + 1])
+            if found is not None:
+                return found
+        return None
 
     def _warn(self, places: list[Place], problem: str) -> None:
         self.workers.warn_once([holder.name(key) for holder, key in places], problem)
+
+
+def needs_merging(reports: list[Changes]) -> bool:
+    """Whether items have had side effects without seeing each other's."""
+    return any("effects" in each for each in reports) and not reports[-1].get("is_cumulative")
 
 
 def _moves_on(holder: Holder, key: Hashable) -> bool:
@@ -543,12 +638,15 @@ def _undo_tables(changed: list[Holder]) -> list[str]:
     return names
 
 
-def _dependence(places: list[Place], consequence: str) -> Unsupported:
-    names = listed(holder.name(key) for holder, key in places)
-    return Unsupported(
-        f"a microbatch changes {names}, and {consequence}. Several workers compute microbatches "
-        "side by side, so make that change between steps, or use one worker"
-    )
+def _label(holder: Holder, path: Path, key: Hashable) -> Path:
+    """Returns a variable's key in Findings. The entries of a growing or long table share one."""
+    is_added = type(key) is not str and holder.get(key) is MISSING
+    return *path, None if is_added or holder.size() > LONG else key
+
+
+def _default_rule(place: Place) -> str:
+    """A list gets all that was appended, and anything else its last change."""
+    return "sum" if type(place[0]) is Elements and place[1] == WHOLE else "last change"
 
 
 def _is_trl_sum(holder: Holder, key: Hashable) -> bool:

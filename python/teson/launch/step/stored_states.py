@@ -30,13 +30,15 @@ def migrate(saved: ValueReader, registry: StateRegistry) -> None:
         saved.has_other_owners |= any(type(owner_of(each)) is tuple for each in registry.tensors())
 
     # With 0 workers, a run keeps the batch size that its script gives.
-    defaults = {"workers": 0, "broadcasts": 0, "expert_parallel": 1, "surroundings": None}
-    tables = "accelerators dealing dealt files settings sources structure".split()
-    for key, value in (defaults | {name: {} for name in tables}).items():
-        state.setdefault(key, value)
-    if surroundings := state["surroundings"]:
+    state.setdefault("workers", 0)
+    state.setdefault("broadcasts", 0)
+    state.setdefault("expert_parallel", 1)
+    for name in ("accelerators", "dealing", "dealt", "files", "settings", "sources", "structure"):
+        state.setdefault(name, {})
+    if surroundings := state.setdefault("surroundings", None):
         surroundings.setdefault("census", None)  # Format 2 has none.
         surroundings.setdefault("effects", ({}, {}))
+        surroundings.setdefault("order", ([], {}))
         surroundings.setdefault("batch_makers", {})
         for name in ("addresses", "bindings", "offsets"):
             surroundings.setdefault(name, [])

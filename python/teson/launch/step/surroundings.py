@@ -23,6 +23,7 @@ from teson.launch.state.offsets import load_offsets, save_offsets
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
 
+from .in_order import Ordering
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects
@@ -46,6 +47,7 @@ class Surroundings:
         self.census = Census(self._roots, registry)
         self.constants = Constants(self.census)
         self.findings = Findings()
+        self.ordering = Ordering(workers)
         # `side_effects` takes the kind, the call and the items of a round that is about to begin.
         self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
         self._found = FoundState(self.census, registry)
@@ -172,6 +174,7 @@ class Surroundings:
             "hooks": sorted(backward_hooks(self._registry)),
             "constants": self.constants.save(),
             "effects": (self.findings.rules, self.findings.next_trials),
+            "order": (self.findings.dependences, self.ordering.streaks),
         }
 
     def seek(self, saved: StateDict) -> None:
@@ -192,6 +195,7 @@ class Surroundings:
         """Restores the found state. Warns of values that differ, and of the `failed` sources."""
         self._goal = {}
         _, self.findings.next_trials = saved["effects"]
+        self.findings.dependences, self.ordering.streaks = saved["order"]
         if saved["census"]:
             failed += self._found.load(Found(**saved["census"]))
             failed += load_offsets(self.census, saved["offsets"])

@@ -4,7 +4,11 @@
 2. The script's backward pass leaves gradients, which go to the flat buffer of the item's lane.
    Under --shards the gradients are reduce-scattered to their owners on the way.
 3. The native side all-reduces the lanes across replicas, and the workers vote on the sum.
-4. `take_gradient` adds the sum to `.grad`. The script's optimizer does the rest.
+4. `take_gradient` adds the sum to `.grad`. An audit may then call `compute` again.
+5. `finish` applies the items' other changes. The script's optimizer does the rest.
+
+If the items depend on each other (in_order.py), `compute_in_order` comes before the round, or
+replaces its result afterwards.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from teson.launch.data import accelerators
 from teson.launch.data.dealing.batches import tokens_in
 from teson.launch.runtime.native import StepMetrics
 from teson.launch.runtime.process import CHECKED_EPOCH_STEPS
-from teson.launch.state.isolation import Changes, ItemIsolation
+from teson.launch.state.isolation import Changes, ItemIsolation, written_in
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import (
     ValueWriter,
@@ -35,14 +39,24 @@ from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
 from . import findings, gpu_memory
-from .earlier_gradients import EarlierGradients
+from .earlier_gradients import USE, EarlierGradients
 from .expert_routing import ExpertRouting
 from .gradients import FlatGradients
-from .rounds import UNREPEATABLE, Item, LaneBuffer, RoundKind, Workers, is_power_of_two
+from .rounds import (
+    UNREPEATABLE,
+    Item,
+    LaneBuffer,
+    RoundKind,
+    Workers,
+    is_power_of_two,
+    sum_in_order,
+)
 from .sharded_gradients import ShardedGradients
 from .sharding import ParameterSharding
-from .side_effects import SideEffects
+from .side_effects import SideEffects, needs_merging
 from .sparse_gradients import SparseGradients
+
+_LATE = "changed late"  # In an item's report: a parameter whose summed gradient is incomplete.
 
 
 class TrainingStep:
@@ -59,10 +73,12 @@ class TrainingStep:
         sharding: ParameterSharding | None,
         effects: SideEffects,
         load: Callable[[Item], bool],
+        is_suspect: bool = False,
     ) -> None:
         """`call` names the step in messages. `function` takes the index of one of the `items`.
 
-        `load` loads an item's input, and returns whether that equals its owner's."""
+        `load` loads an item's input, and returns whether that equals its owner's. A call
+        `is_suspect` if it has needed its order before, and then no check is only sampled."""
         self._load = load
         self._call = call
         self._function = function
@@ -72,18 +88,22 @@ class TrainingStep:
         self._sharding = sharding
         self._effects = effects
         self._index = registry.index()
-        compares = workers.count > 1 and is_power_of_two(workers.step)
+        compares = workers.count > 1 and (is_suspect or is_power_of_two(workers.step))
         self._isolation = ItemIsolation(self._index, call, may_write=False, compares=compares)
+        self._isolation.keeps_writes = not workers.may_restart
         self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
         # `_is_explained` says whether `teson replay` examines this step.
         self._is_explained = workers.replayed_step == workers.step + 1
         self.gradients = self._make_gradients(not self._is_explained and may_overlap)
-        self._earlier = EarlierGradients(list(self._index.trainable()), workers, len(items))
+        parameters = list(self._index.trainable())
+        self._earlier = EarlierGradients(parameters, self.gradients, workers, len(items))
         models = list(registry.of_type(torch.nn.Module).values())
         self._experts = ExpertRouting(models if self._index.has_experts else [], workers)
         self._values: list[Any] = []
         self._changes: list[Changes] = []
         self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
+        # The sum and the results of `compute_in_order`, which the round only passes on.
+        self._ordered: tuple[torch.Tensor, list[bytes]] | None = None
         self._take_later: Callable[[torch.Tensor], None] | None = None
         self._collect_as_usual: Callable[[], None] = lambda: None
         gpu_memory.give_back()
@@ -113,10 +133,46 @@ class TrainingStep:
         return ShardedGradients(trainable, overlaps, device, sharding.group, sharding.dispatcher)
 
     def compute(self, item: Item) -> bytes:
-        """Leaves the item's gradient in `item.gradient`, and returns its serialized result."""
+        """Leaves the item's gradient in `item.gradient`, and returns its serialized result.
+
+        The script's state is as before afterwards, so any item may be computed in any order, and
+        more than once, until `finish`. Under --shards, all workers of a replica call it together.
+        """
+        if self._ordered:
+            return self._pass_on(item, *self._ordered)
         is_repeatable = self._load(item)
         result = self._compute(item)
+        is_repeatable &= not (item.is_audit and any(_LATE in each for each in self._changes))
         return UNREPEATABLE if item.is_audit and not is_repeatable else result
+
+    def compute_in_order(self, is_repeat: bool = False) -> None:
+        """Computes all items on this worker, as plain Python would. All workers must call it.
+
+        With `is_repeat`, the round has been held already, and the items' output is dropped."""
+        shards = self._workers.shards
+
+        def compute(item: Item) -> bytes:
+            return self.compute(item._replace(ranks=shards))
+
+        def park(buffer: torch.Tensor) -> torch.Tensor:
+            return gpu_memory.to_host(buffer) if buffer.is_cuda else buffer
+
+        self._isolation.keeps_writes = True
+        with self._effects.in_order(is_repeat):
+            count, lanes = len(self._items), self._workers.lanes_max
+            total, results = sum_in_order(count, lanes, compute, self._allocate, park)
+        # Each shard has added the same gradient. Their number is a power of two, so this is exact.
+        self._ordered = total.div_(shards), results
+
+    def _pass_on(self, item: Item, total: torch.Tensor, results: list[bytes]) -> bytes:
+        """The first wave brings the whole sum to the round, and the other waves add zeros."""
+        assert item.gradient is not None
+        if item.number < self._workers.shards:
+            item.gradient.flat.copy_(total)
+        elif item.is_first:
+            item.gradient.flat.zero_()
+        has_item = not self._sharding or self._sharding.group.rank < item.ranks
+        return results[item.number] if has_item else b""
 
     def _compute(self, item: Item) -> bytes:
         # A GPU has no room for another gradient, so the step's sum waits in host memory.
@@ -165,18 +221,24 @@ class TrainingStep:
             with self.gradients.collecting(item) as unused, routed.counting():
                 value = None
                 with accelerators.microbatch(item.number, changes), self._effects.calling(effects):
-                    with self._earlier.microbatch(changes):
+                    with self._earlier.microbatch(item, changes):
                         value = self._function(item.number)
                 rows = self._sparse.indices()
                 if self._is_explained:
                     trainable = self._registry.trainable()
                     findings.of_item(item.number, len(self._items), _loss([value]), trainable)
+        self._earlier.end_microbatch(item, changes, unused)
+        if self.gradients.changed_late:
+            changes[_LATE] = self.gradients.changed_late
         totals = routed.totals() if self._experts.layers else None
         result = value, changes | effects, unused, totals, rows
         return ValueWriter(result, f"the value of {self._call}").to_bytes()
 
     def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
-        """Takes the summed gradient and the results of all items, wherever they were computed."""
+        """Takes the summed gradient and the results of all items, wherever they were computed.
+
+        The native side calls it once, after the vote, and owns `total`. Only `.grad` may change
+        here, since an audit may still compute items from the state with which the step began."""
         # The results are many objects, which `finish` frees. Collections in between would take
         # them for long-lived, and so cause a full collection every few steps.
         self._collect_as_usual = collect_garbage_rarely()
@@ -190,11 +252,14 @@ class TrainingStep:
         borrows = total.is_cuda and self._workers.may_restart and gpu_memory.CAN_BORROW
 
         def take(total: torch.Tensor) -> None:
-            self._earlier.drop_replaced(self._changes)
+            absent = self._earlier.settle(self._changes, unused)
             with self._sparse.taking(rows):
-                self.gradients.take(total, set.intersection(*map(set, unused)), borrows)
+                self.gradients.take(total, absent, borrows)
 
         if borrows:
+            self._take_later = take
+        elif self._earlier.exist and self._may_be_discarded():  # An addition cannot be undone.
+            self._total = total.clone()
             self._take_later = take
         else:
             take(total)
@@ -212,16 +277,68 @@ class TrainingStep:
             *self._experts.take(routed),
         )
 
-    def finish(self, results: list[bytes]) -> list[Any]:
-        """Returns the items' values, once the step is committed and audited."""
+    def _may_be_discarded(self) -> bool:
+        """Whether `review` may find that the round's items depend on each other."""
+        if self._ordered or not self._workers.may_restart:
+            return False
+        return needs_merging(self._changes) or bool(self._cause_in_model())
+
+    def _cause_in_model(self) -> str:
+        for report in self._changes:
+            if USE in report:
+                return f"{report[USE]} uses .grad in a microbatch"
+            if _LATE in report:
+                return f"a second backward() changes the gradient of {report[_LATE]}"
+        return written_in(self._changes)
+
+    @property
+    def cause_of_order(self) -> str:
+        """Why these items need their order, or "". Between the round and `review`, it follows from
+        the shared reports alone, and so is the same on all workers."""
+        return self._cause_in_model() or self._effects.shared_dependence(self._changes)
+
+    def review(self) -> list[bytes] | None:
+        """Checks that the items were independent, and otherwise computes them again in order.
+
+        Call it after the round, whose audit needs the discarded result, and before `finish`.
+        Returns the new results if there are any. Under --shards, it is a collective."""
         self._is_explained = False
-        self._effects.finish(self._changes, self._observe)
-        self._isolation.merge(self._changes)  # A trial needs the buffers that the step began with.
+        is_divided = self._workers.may_restart and not self._ordered
+        is_exact = not (is_divided and self._cause_in_model())
+        if is_exact and self._effects.review(self._changes, self._observe):
+            return None
+        if not self._take_later:
+            for parameter in self._index.trainable():
+                parameter.grad = None
+        self._take_later = None
+        vars(self).pop("_total", None)
+        self._collect_as_usual()
+        self.compute_in_order(is_repeat=True)
+        assert self._ordered is not None
+        total, results = self._ordered
+        is_in_place = total.device == self._workers.device
+        self.take_gradient(total if is_in_place else self._allocate().copy_(total), results)
+        self._effects.review(self._changes, self._observe)
+        return results
+
+    def finish(self, results: list[bytes]) -> list[Any]:
+        """Applies what the items have changed besides `.grad`, and returns their values.
+
+        Every worker calls it once, after `review`. Until then, an audit or a trial may compute
+        items again, and so needs the state with which the step began. From here on no item can be
+        computed. A worker that fast-forwards has only the logged `results`, and changes nothing.
+
+        In a call of a replicated actor, this raises the exception of an item that has failed."""
+        # A failed item raises here, before anything has changed.
+        self._effects.finish(self._changes)
+        self._isolation.merge(self._changes)
+        # The sum's buffer is free only now, so that `.grad` may take it over.
         if self._take_later:
             total = self._total
             self._take_later(total if total.is_cuda else self._allocate().copy_(total))
             self._take_later = None
-        self._earlier.finish(self._changes)
+        self._earlier.free()
+        self._ordered = None
         accelerators.merge(self._changes)
         vars(self).pop("_total", None)  # Its memory is freed with the last `.grad`.
         if CHECKED_EPOCH_STEPS and self._workers.count == 1:

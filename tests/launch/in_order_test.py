@@ -1,0 +1,81 @@
+"""Microbatches that depend on each other give the result of a plain PyTorch loop."""
+
+import json
+import re
+
+import pytest
+from launching import SCRIPTS, WAITING, launch, plain, sha_of
+
+pytestmark = pytest.mark.forks("torch")
+
+SCRIPT = SCRIPTS / "dependent.py"
+OF_EFFECTS = ["smoothed", "first_use", "warm_up", "buffer"]
+CASES = [*OF_EFFECTS, "twice", "clears", "adversarial"]
+
+
+def assert_plain_result(case, text, names):
+    def results_in(text):
+        return json.loads(re.search("^RESULT (.*)", text, re.M)[1])
+
+    expected, found = results_in(plain(case, [SCRIPT, "--plain", *names])), results_in(text)
+    for name in names:
+        assert found[name] == pytest.approx(expected[name], rel=1e-4, abs=1e-6), (name, text)
+
+
+@pytest.mark.slow
+def test_dependent_microbatches_are_computed_in_order(case):
+    text = launch(case, "run", [SCRIPT, *CASES], replicas=2).text()
+    assert_plain_result(case, text, CASES)
+    assert "changes `meter.loss`, and the next one builds on that, so every worker must" in text
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", CASES)
+def test_a_kill_and_a_resume_on_one_worker_keep_the_bits(case, name):
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=3,phase=reduce"]}
+    launch(case, "run", [SCRIPT, name], options=["--steps=5"], **kill)
+    run = launch(case, "run", [SCRIPT, name])
+    assert_plain_result(case, run.text(), [name])
+    assert sha_of(run) == sha_of(launch(case, "alone", [SCRIPT, name]))
+
+
+@pytest.mark.soak
+def test_shards_compute_in_order_but_have_no_earlier_gradients(case):
+    run = launch(case, "run", [SCRIPT, *OF_EFFECTS], options=["--shards=2"])
+    assert_plain_result(case, run.text(), OF_EFFECTS)
+    text = launch(case, "other", [SCRIPT, "clears"], options=["--shards=2"], status=2).text()
+    assert "uses .grad within a microbatch, but under --shards" in text, text
+
+
+@pytest.mark.soak
+def test_plain_python_with_a_job_gives_the_same_result(case):
+    assert_plain_result(case, plain(case, [SCRIPT, *CASES]), CASES)
+
+
+@pytest.mark.soak
+def test_a_lasting_slowdown_needs_the_flag_and_a_first_use_or_a_timer_does_not(case):
+    healthy = ["first_use", "timer"]
+    text = launch(case, "healthy", [SCRIPT, *healthy], replicas=3).text()
+    assert_plain_result(case, text, healthy)
+    assert "in order" not in text and "`meter.seconds` differs each time" in text, text
+
+    text = launch(case, "run", [SCRIPT, "clears"], replicas=4, status=1).text()
+    assert re.search(r"dependent.py:\d+ uses .grad.* 4 times as slow.*--in-order", text), text
+    text = launch(case, "iterator", [SCRIPT, "iterator"], replicas=2, status=2).text()
+    assert "a microbatch advances `meter.numbers`" in text, text
+    names = ["iterator", "smoothed", "clears"]
+    run = launch(case, "accepted", [SCRIPT, *names], replicas=3, options=["--in-order"])
+    assert_plain_result(case, run.text(), names)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("status", [0, 1])
+def test_a_refusal_ends_the_run_although_the_script_catches_it(case, status):
+    (case.folder / "a.py").write_text(f"""import sys, teson
+try:
+    teson.join().keep(step=0)
+except Exception:
+    sys.exit({status})
+""")
+    text = launch(case, "run", ["a.py"], status=2).text()
+    assert "into a dict" in text.splitlines()[-1] and "exited" not in text, text

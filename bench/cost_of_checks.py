@@ -27,7 +27,7 @@ CHECKS = {
     "census": """step.surroundings:Surroundings.entering step.surroundings:Surroundings.watch
         step.surroundings:Surroundings.save state.bulk:UnchangedData.add
         state.bulk:UnchangedData.drop_changed""",
-    "side effects": """step.side_effects:SideEffects.item step.side_effects:SideEffects.finish
+    "side effects": """step.side_effects:SideEffects.item step.side_effects:SideEffects.review
         state.isolation:ItemIsolation.item state.registry:StateRegistry.index
         files.appends:Appends.end_stretch""",
     "comparison": """state.comparison:ComparedState.__init__ step.rounds:Round.item_digests

@@ -23,7 +23,7 @@ from teson.launch import current
 from teson.launch.compat import TRAINER, Original
 from teson.launch.runtime import gpu_choice, randomness
 from teson.launch.state.values import digest
-from teson.launch.step.gradients import norm_of_gradients
+from teson.launch.step.gradients.flat import norm_of_gradients
 
 from .transformers import batch, check, data, trackers
 

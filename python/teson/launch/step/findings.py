@@ -10,7 +10,7 @@ import torch
 from teson.launch.runtime import process
 from teson.replay import finite_or_none, leave_findings
 
-from .gradients import norm_of_gradients
+from .gradients.flat import norm_of_gradients
 
 
 def of_item(number: int, count: int, loss: float, parameters: Iterable[torch.Tensor]) -> None:

@@ -31,9 +31,9 @@ from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers, f
 from teson.moe import experts
 
 from . import gpu_memory
-from .gradients import GPU_ALIGNMENT
+from .gradients.flat import GPU_ALIGNMENT
+from .gradients.sharded import ShardedGradients
 from .rounds import Item, RoundKind
-from .sharded_gradients import ShardedGradients
 
 # Smaller parameters are sharded only once their module is kept, which may never happen.
 EARLY_BYTES_MIN = 256 << 10

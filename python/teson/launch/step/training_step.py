@@ -39,9 +39,11 @@ from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
 
 from . import findings, gpu_memory
-from .earlier_gradients import USE, EarlierGradients
 from .expert_routing import ExpertRouting
-from .gradients import FlatGradients
+from .gradients.earlier import USE, EarlierGradients
+from .gradients.flat import FlatGradients
+from .gradients.sharded import ShardedGradients
+from .gradients.sparse import SparseGradients
 from .rounds import (
     UNREPEATABLE,
     Item,
@@ -51,10 +53,8 @@ from .rounds import (
     is_power_of_two,
     sum_in_order,
 )
-from .sharded_gradients import ShardedGradients
 from .sharding import ParameterSharding
 from .side_effects import SideEffects, needs_merging
-from .sparse_gradients import SparseGradients
 
 _LATE = "changed late"  # In an item's report: a parameter whose summed gradient is incomplete.
 

@@ -20,9 +20,9 @@ from teson.launch.tensor.layouts import Geometry, row_major
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import full_tensor, owner_of
 
-from . import gpu_memory
-from .expert_routing import expert_weights
-from .rounds import Item
+from .. import gpu_memory
+from ..expert_routing import expert_weights
+from ..rounds import Item
 
 Convert = Callable[[torch.Tensor, torch.dtype], torch.Tensor]
 _NORM_ELEMENTS = 1 << 20

@@ -20,8 +20,8 @@ from teson.launch.runtime.call_site import is_adapted, location
 from teson.launch.state.isolation import Changes
 from teson.launch.tensor.gradient_use import GRAD, observing_gradients
 
-from .gradients import FlatGradients
-from .rounds import Item, Workers
+from ..rounds import Item, Workers
+from .flat import FlatGradients
 
 USE = "gradient use"  # In an item's report: the script's first line that has used `.grad`.
 _REPLACED = "replaced gradients"  # the parameters whose earlier gradients the item has taken over

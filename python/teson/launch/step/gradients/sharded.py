@@ -22,8 +22,8 @@ from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor, geometry_of
 
-from .gradients import SENT, Convert, FlatGradients, SentGradient
-from .rounds import Item
+from ..rounds import Item
+from .flat import SENT, Convert, FlatGradients, SentGradient
 
 _CAN_COUNT_USERS = TORCH_SINCE_2_8.is_met()
 

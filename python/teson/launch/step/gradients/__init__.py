@@ -1,0 +1,1 @@
+"""Takes the gradients of microbatches to the lanes, and their sum back to `.grad`."""

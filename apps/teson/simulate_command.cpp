@@ -1,12 +1,12 @@
 #include <cstdint>
 #include <filesystem>
-#include <map>
 #include <optional>
 #include <string>
 #include <vector>
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
@@ -14,10 +14,11 @@
 #include "teson/base/file.h"
 #include "teson/console/live_line.h"
 #include "teson/console/terminal_text.h"
+#include "teson/data/python_helper.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/reliability/comparison.h"
-#include "teson/reliability/failure_records.h"
+#include "teson/reliability/failure_model.h"
 #include "teson/report/simulation_page.h"
 #include "teson/report/timeline.h"
 
@@ -27,7 +28,6 @@ namespace fs = std::filesystem;
 
 using reliability::FailureModel;
 using reliability::Job;
-using reliability::TimeFormat;
 
 constexpr int hosts_max = 100'000;
 
@@ -37,7 +37,7 @@ struct SimulateArguments {
   double percent = 0.05;
   FailureModel failures;
   std::string like;
-  TimeFormat time_format = TimeFormat::detect;
+  std::string time_format;
   std::optional<double> price;
   std::vector<std::string> strategies;
   std::string preset;
@@ -61,7 +61,7 @@ std::string describe(const Job& job) {
 /// Of a run's folder, or from a list of failures.
 Result<reliability::FailureHistory> read_history(const fs::path& path,
                                                  const std::optional<int>& hosts,
-                                                 TimeFormat format) {
+                                                 const std::string& time_format) {
   if (std::error_code code; fs::is_directory(path, code)) {
     const job::RunPaths paths{path};
     TESON_TRY(const job::Config config, job::load_config(paths.config()));
@@ -74,10 +74,17 @@ Result<reliability::FailureHistory> read_history(const fs::path& path,
                 "expected --hosts: how many the cluster had, in which so many "
                 "failed");
   TESON_TRY(const std::string text, read_file(path));
-  TESON_TRY(auto records, reliability::parse_failures(text, *hosts, format));
-  for (const std::string& note : records.notes)
-    fmt::print(stderr, "note: {}\n", note);
-  return std::move(records.history);
+  const nlohmann::json request{
+      {"command", "failures"}, {"hosts", *hosts}, {"time_format", time_format}};
+  TESON_TRY(const nlohmann::json read, data::PythonHelper("").call(request, text, {}));
+  for (const auto& note : read.at("notes"))
+    fmt::print(stderr, "note: {}\n", note.get<std::string>());
+  reliability::FailureHistory history{.hosts = *hosts,
+                                      .hours = read.at("hours").get<double>(),
+                                      .has_time_of_day = read.at("has_time_of_day").get<bool>()};
+  for (const auto& failure : read.at("failures"))
+    history.failures.push_back({failure.at(0).get<double>(), failure.at(1).get<int>()});
+  return history;
 }
 
 Result<void> learn(SimulateArguments& arguments) {
@@ -140,21 +147,6 @@ Result<void> run_simulate(SimulateArguments arguments) {
                     report::make_simulation_page(summary, table, useful, job.hosts));
 }
 
-CLI::Option* add_time_format(CLI::App& command, TimeFormat& format) {
-  const std::map<std::string, TimeFormat> formats = {{"dmy", TimeFormat::dmy},
-                                                     {"mdy", TimeFormat::mdy},
-                                                     {"ymd", TimeFormat::ymd},
-                                                     {"serial", TimeFormat::serial},
-                                                     {"seconds", TimeFormat::seconds}};
-  const auto choose = [formats, &format](const std::string& name) { format = formats.at(name); };
-  return command
-      .add_option_function<std::string>(
-          "--time-format", choose,
-          "How to read ambiguous times: the order of day, month and year, or "
-          "whether numbers are a spreadsheet's serial dates or seconds")
-      ->check(CLI::IsMember(formats));
-}
-
 }  // namespace
 
 void add_simulate(Commands& commands) {
@@ -190,7 +182,12 @@ void add_simulate(Commands& commands) {
           ->excludes(failures)
           ->excludes(shape)
           ->excludes(burst);
-  add_time_format(*command, arguments->time_format)->needs(like);
+  command
+      ->add_option("--time-format", arguments->time_format,
+                   "How to read ambiguous times: the order of day, month and year, or "
+                   "whether numbers are a spreadsheet's serial dates or seconds")
+      ->check(CLI::IsMember({"dmy", "mdy", "seconds", "serial", "ymd"}))
+      ->needs(like);
   auto* price = command->add_option("--price", arguments->price, "Dollars per host-hour")
                     ->check(number_from(0.0, 1e6));
   command

@@ -67,5 +67,13 @@ TEST(Bounds, of_counts_are_garwoods) {
   EXPECT_NEAR(bounds_of_count(10).high, 18.39, 0.005);
 }
 
+TEST(Fit, finds_no_burst_without_a_time_of_day) {
+  const FailureHistory history{
+      .hosts = 10, .hours = 240, .failures = {{240, 1}, {240, 2}}, .has_time_of_day = false};
+  const FailureModel model = fit(history).value().model;
+  EXPECT_EQ(model.burst, 1);
+  EXPECT_DOUBLE_EQ(model.rate, 2.0 / (10 * 240));
+}
+
 }  // namespace
 }  // namespace teson::reliability

@@ -57,7 +57,9 @@ def test_the_wheel_changes_no_installed_package(case, installer):
         run(case.folder / "uv/bin/uv", "pip", "install", "--no-cache", f"--python={python}", wheel)
     after = set(run(*pip, "list", "--format=freeze").split())
     assert "transformers==4.44.2" in before and before <= after, before - after
-    assert {line.partition("==")[0] for line in after - before} == {"obstore", "pyarrow", "teson"}
+    added = {line.partition("==")[0] for line in after - before}
+    of_dateutil = {"six", "tzdata"}  # Which of these it needs depends on its release.
+    assert added - of_dateutil == {"obstore", "pyarrow", "python-dateutil", "teson"}
     run(*pip, "check")
 
     # Tesón's hooks meet a Trainer that is older than those they know.

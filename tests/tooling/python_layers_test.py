@@ -12,7 +12,7 @@ pytestmark = pytest.mark.one_process
 
 PACKAGE = SOURCE / "python/teson"
 # Each may import only those before it. The package's other modules come last.
-LAYERS = """program wiring common replay moe storage actor job torchrun training.loss
+LAYERS = """program wiring common replay moe reliability storage actor job torchrun training.loss
 training.models training.hf training.models.hooks training.models.export training.prepare training
 launch launch.compat launch.calls launch.runtime launch.files launch.tensor launch.state
 launch.data launch.step launch.job launch.current launch.main_process launch.integrations

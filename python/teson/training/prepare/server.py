@@ -59,6 +59,10 @@ class Server:
 
             self._storage = self._storage or Storage(self._emit)
             return self._storage.answer(argument.decode(), request)
+        if command == "failures":
+            from teson.reliability.failures import read_failures
+
+            return read_failures(argument, request["hosts"], request["time_format"])
         if command == "read":
             if "options" in request:
                 self._reader = DocumentReader(request["options"])

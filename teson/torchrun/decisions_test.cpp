@@ -54,17 +54,17 @@ TEST(Repetition, begins_a_new_run_only_for_other_work) {
   EXPECT_TRUE(is_new(interrupted, repeats, "/other/10/model"));
   EXPECT_TRUE(is_new(interrupted_and_edited, resumes_wrongly, "/other/20/model"));
   EXPECT_TRUE(is_new({.has_lost_checkpoints = true}, repeats, "/out/10/model"));
-  EXPECT_TRUE(is_new({.was_completed = true, .has_lost_files = true}, repeats, "/out/10/model"));
 }
 
 TEST(Torchrun, a_failure_that_has_also_ended_the_training_is_not_the_checkpoints_fault) {
-  const RankFailure by_exit{.cause = "exit code 1", .has_script_ended = true};
+  using enum RankFailure::Kind;
+  const RankFailure by_exit{.kind = exit_code, .cause = "exit code 1", .has_script_ended = true};
   EXPECT_FALSE(may_be_from_loading(by_exit, "exit code 1", /*was_writing=*/false));
   EXPECT_TRUE(may_be_from_loading(by_exit, "exit code 1", /*was_writing=*/true));
   EXPECT_TRUE(may_be_from_loading(by_exit, "SIGKILL", /*was_writing=*/false));
-  const RankFailure of_launcher{.cause = "exit code 1"};
+  const RankFailure of_launcher{0, exit_code, "exit code 1"};
   EXPECT_TRUE(may_be_from_loading(of_launcher, "exit code 1", /*was_writing=*/false));
-  const RankFailure by_crash{.cause = "SIGSEGV", .is_crash = true};
+  const RankFailure by_crash{0, crash, "SIGSEGV"};
   EXPECT_FALSE(may_be_from_loading(by_crash, "SIGSEGV", /*was_writing=*/false));
 }
 

@@ -1,28 +1,43 @@
 #pragma once
 
+#include <cstdint>
 #include <optional>
 #include <set>
 #include <string>
-#include <string_view>
 #include <vector>
 
 #include "teson/base/json.h"
 
 namespace teson::cluster::torchrun {
 
-/// The `cause` of a hang without a suspect. The `rank` of such a failure is meaningless.
-inline constexpr std::string_view hang_of_all = "hang of all ranks";
-
 struct RankFailure {
+  /// Decisions go by this, and never by what a text mentions. A rank classifies its own exception
+  /// (python/teson/torchrun/exceptions.py), and its node classifies an exit.
+  enum class Kind : std::uint8_t {
+    exception,      ///< of the script, and none of the next three
+    out_of_memory,  ///< an exception for a lack of GPU memory
+    gpu_error,      ///< an exception from a GPU's runtime
+    collective,     ///< an exception from a collective, its store or torchft
+    exit_code,
+    signal,  ///< none of the next four
+    kill,
+    oom_kill,
+    crash,  ///< SIGSEGV, SIGBUS, SIGFPE or SIGILL, also if a shell reports it
+    abort,  ///< likewise SIGABRT, with which NCCL's watchdog ends a rank too
+    hang,
+    hang_of_all,  ///< without a suspect, so `rank` is meaningless
+    early_end,    ///< the script has ended while other ranks still needed it
+  };
+
   int rank = 0;
-  std::string cause;  ///< "SIGKILL", "exit code 3", "hang" or "ValueError: …"
+  Kind kind = Kind::exception;
+  std::string cause;  ///< for people: "SIGKILL", "exit code 3", "hang" or "ValueError: …"
   std::string traceback{};
   std::optional<int> node{};  ///< the node that reported the failure
-  /// `cause` is an exit code that the script has chosen, and not a launcher or a shell around it.
+  /// The script has chosen the exit code, and not a launcher or a shell around it.
   bool is_scripts_status = false;
   /// The script has come to its end, or has exited on purpose, even if a shell reports the status.
   bool has_script_ended = false;
-  bool is_crash = false;  ///< by a signal such as SIGSEGV or SIGABRT, or by the OOM killer
 
   static RankFailure read(JsonFields& fields, int node);
 };
@@ -30,13 +45,17 @@ struct RankFailure {
 /// Whether the failure may be a mere consequence of another rank's failure, such as an NCCL error,
 /// and so says nothing about its own host.
 bool is_victim(const RankFailure& failure);
+bool is_hang(const RankFailure& failure);
+/// Whether SIGKILL has ended the rank, also that of the OOM killer.
+bool is_kill(const RankFailure& failure);
 /// Whether a damaged checkpoint could cause the failure. `earlier`: the cause of the last failure
 /// during training. `was_writing`: the newest save was cut off in the middle of a file.
 bool may_be_from_loading(const RankFailure& failure, const std::string& earlier, bool was_writing);
-/// Whether the failure is an exception of the script, unrelated to a GPU or a collective.
-bool is_own_exception(const RankFailure& failure);
-/// Whether the failure is such an exception, a lack of memory, the script's own exit code, or a
-/// crash before the script's end. An abort is none of these, since it may be NCCL's watchdog's.
+/// Whether the script has raised or exited for a reason that is not the machine's, so that the same
+/// data would make it fail again.
+bool is_own_error(const RankFailure& failure);
+/// Whether the failure is such an error, an error of a GPU, or a crash before the script's end. An
+/// abort is none of these, since it may be NCCL's watchdog's.
 bool is_own_failure(const RankFailure& failure);
 bool is_disk_full(const RankFailure& failure);
 

@@ -48,6 +48,7 @@ nlohmann::ordered_json Fallback::past(bool lists_files) const {
            !stages.empty() || (has_trained && !has_only_earlier && !job_.settings.uses_torchft)},
           {"is_repeated", job_.repetition.has_value()},
           {"was_completed", repetition.was_completed},
+          {"has_resumed", notes_.has_resumed},
           {"changes", repetition.changes},
           {"inputs", inputs},
           {"earlier_run", notes_.earlier_run},

@@ -16,8 +16,8 @@ struct Choice {
 };
 
 /// Falls back to an earlier checkpoint when the newest does not load. Ranks keep the files that
-/// they replace, grouped under labels (python/teson/torchrun/protection.py). This class decides
-/// which kept files are restored and which are discarded.
+/// they replace, grouped under labels (python/teson/torchrun/files/protection.py). This class
+/// decides which kept files are restored and which are discarded.
 class Fallback {
  public:
   /// `inherits`: this object also restores the files of an attempt that the last session left

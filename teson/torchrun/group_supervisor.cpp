@@ -90,9 +90,9 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return progress().on_input(message.text("name"), message.text("digest"));
     case NodeReport::compared:
       return resumption_.on_compared(message);
-    case NodeReport::unprotected:
-      if (auto& repetition = job_.progress.repetition) repetition->has_lost_files = true;
-      return;
+    case NodeReport::must_stop:
+      if (attempt_.life.has_ranks()) return refuse(message.text("text"));
+      return parts_.stops.end_at_once({.reason = message.text("text")});
     case NodeReport::chose:
       return resumption_.on_chose(message);
     case NodeReport::save_wanted:
@@ -175,7 +175,7 @@ void GroupSupervisor::on_step(bool is_first, double seconds) {
   // after the check. A script that can be asked is in its loop, and so past any load.
   if (resumption_.is_check_due() || (saves_->can_save() && resumption_.has_nothing_to_load()))
     check_resume();
-  if (!snapshots().accepts_data(progress())) end_with({.restart = "a snapshot has failed"});
+  end_with(resumption_.check_steps());
   log_.on_step(progress().step());
   if (!progress().awaits_verdict() && attempt_.life.is_running())
     saves_->request_if_due(/*is_allowed=*/!check_.is_pending() && !run_.is_folder_stalled);
@@ -191,13 +191,14 @@ void GroupSupervisor::on_step(bool is_first, double seconds) {
 void GroupSupervisor::answer_writes() {
   for (auto& writes = attempt_.waiting_writes; !writes.empty(); writes.pop_front()) {
     const auto& [since, write] = writes.front();
-    if (progress().awaits_verdict() && progress().is_ahead(write) && now() < since + write_wait_max)
+    if (progress().is_comparing() && progress().is_ahead(write) && now() < since + write_wait_max)
       return;
-    if (progress().can_judge() && progress().is_verdict_due_before(write))
+    if ((progress().can_judge() && progress().is_verdict_due_before(write)) ||
+        (write.appends && resumption_.has_nothing_to_load()))
       check_resume(&write.save);
     advance_check();  // --check must repeat some steps, so no further save may begin
     if (attempt_.life.was_killed() && write.waits) continue;
-    progress().on_write(write);
+    if (!write.appends) progress().on_write(write);
     const int rank = write.save.rank;
     if (write.waits) nodes_.tell(attempt_.ranks.node_of(rank), Order::may_write, {{"rank", rank}});
   }
@@ -277,8 +278,9 @@ void GroupSupervisor::start_ranks(JsonFields& surveyed) {
 }
 
 void GroupSupervisor::check_resume(const Save* save) {
-  if (!attempt_.life.was_killed())
-    end_with(resumption_.check(save, /*is_strict=*/check_.is_strict()));
+  if (attempt_.life.was_killed()) return;
+  end_with(resumption_.check(save, /*is_strict=*/check_.is_strict()));
+  end_with(resumption_.check_steps());
 }
 
 // Files are put back only when no rank runs any more.
@@ -524,10 +526,11 @@ std::string GroupSupervisor::blame() {
   first.is_scripts_status &= !has_inner_launcher && !settings_.has_own_restarts_max;
   const std::string who = is_launcher ? "the launcher" : fmt::format("rank {}", first.rank);
   std::string cause = fmt::format("{} on '{}': {}", who, host, first.cause);
-  if (first.cause == hang_of_all) cause = hang_of_all;
+  const bool is_of_all = first.kind == RankFailure::Kind::hang_of_all;
+  if (is_of_all) cause = first.cause;
   if (culprit) cause = fmt::format("faulty host '{}': {}", host, first.cause);
   if (job_.said.insert(first.traceback).second) run_.journal.show(first.traceback);
-  const bool has_rank = !is_launcher && !culprit && first.cause != hang_of_all;
+  const bool has_rank = !is_launcher && !culprit && !is_of_all;
   run_.journal.died(replica_, cause, now(), job::failure_kind_of(first.cause),
                     has_rank ? std::optional(first.rank) : std::nullopt);
   return cause;
@@ -568,6 +571,8 @@ void GroupSupervisor::on_failure() {
                 .has_only_final_export = !attempt_.ranks.is_in_stage() &&
                                          history_.has_only_export_of(progress().step())});
   if (outcome.kind == Outcome::Kind::restarts) {
+    if (is_own_error(first) && progress().step() > 0 && !settings_.uses_torchft)
+      job_.progress.own_error = {.text = cause, .step = progress().step()};
     if (points_to_host) failed_hosts_.suspect(nodes_.host(*first.node));
     return;
   }

@@ -76,8 +76,9 @@ std::optional<HangWatch::Hang> HangWatch::poll(const Status& status) {
         to_seconds(stalls_.stalled())));
   nodes_.tell_all(Order::dump_stacks, {{"records", true}});
   const std::set<int>& suspects = stalls_.suspects();
-  return Hang{.failure = suspects.empty() ? RankFailure{0, std::string(hang_of_all)}
-                                          : RankFailure{*suspects.begin(), "hang"},
+  using Kind = RankFailure::Kind;
+  return Hang{.failure = suspects.empty() ? RankFailure{0, Kind::hang_of_all, "hang of all ranks"}
+                                          : RankFailure{*suspects.begin(), Kind::hang, "hang"},
               .may_be_slow = hang != HangLimit::Hang::by_option && stalls_.stuck() < slow_step_max};
 }
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <iterator>
+#include <ranges>
 #include <utility>
 
 #include <fmt/format.h>
@@ -13,6 +14,8 @@ namespace {
 
 // Kernels need not be deterministic, and DDP's first step uses other buckets.
 constexpr double loss_tolerance = 0.01;
+// The terms of a loss may cancel, as advantages do, and then leave only rounding errors.
+constexpr double loss_noise = 1e-4;
 constexpr std::size_t sampled_steps_max = 128;
 
 }  // namespace
@@ -28,21 +31,24 @@ Fingerprint Fingerprint::read(JsonFields& fields) {
           .random = digest("random"),
           .loss = fields.real("loss"),
           .passes = fields.optional_whole<int>("passes").value_or(0),
-          .has_diverged = fields.flag("has_diverged")};
+          .has_diverged = fields.flag("has_diverged"),
+          .has_idle_rank = fields.flag("has_idle_rank")};
 }
 
 nlohmann::ordered_json as_json(const Fingerprint& print) {
-  return {{"step", print.step},
-          {"weights_before", print.before.weights},
-          {"optimizer_before", print.before.optimizer},
-          {"weights", print.after.weights},
-          {"optimizer", print.after.optimizer},
-          {"layout", print.layout},
-          {"inputs", print.inputs},
-          {"rates", print.rates},
-          {"random", print.random},
-          {"loss", finite_or_null(print.loss)},
-          {"passes", print.passes}};
+  nlohmann::ordered_json json{{"step", print.step},
+                              {"weights_before", print.before.weights},
+                              {"optimizer_before", print.before.optimizer},
+                              {"weights", print.after.weights},
+                              {"optimizer", print.after.optimizer},
+                              {"layout", print.layout},
+                              {"inputs", print.inputs},
+                              {"rates", print.rates},
+                              {"random", print.random},
+                              {"loss", finite_or_null(print.loss)},
+                              {"passes", print.passes}};
+  if (print.has_idle_rank) json["has_idle_rank"] = true;
+  return json;
 }
 
 Fingerprint sum_of(const std::map<int, Fingerprint>& ranks) {
@@ -58,6 +64,7 @@ Fingerprint sum_of(const std::map<int, Fingerprint>& ranks) {
       sum.*digest += print.*digest;
     sum.passes = std::max(sum.passes, print.passes);
     sum.has_diverged |= print.has_diverged;
+    sum.has_idle_rank |= print.has_idle_rank;
     if (std::isnan(print.loss)) continue;
     sum.loss += print.loss;
     ++losses;
@@ -201,43 +208,76 @@ bool History::begins_stage(std::int64_t after, std::int64_t last) const {
   return std::ranges::adjacent_find(steps, is_border) != steps.end();
 }
 
+bool History::has_uneven_ranks() const {
+  return std::ranges::any_of(steps, &Fingerprint::has_idle_rank);
+}
+
 // A scheduler that begins anew sets its first rate, unless the optimizer's loaded state hides that.
-bool History::restarts_schedule(const Fingerprint& last, const Fingerprint& next) const {
+bool History::restarts_schedule(std::int64_t resumed, const Fingerprint& last,
+                                const Fingerprint& next) const {
   if (next.before.optimizer != last.after.optimizer) return false;  // a new stage
   const std::uint64_t first = steps.front().rates;
   const auto second =
       std::ranges::find_if(steps, [&](const Fingerprint& print) { return print.rates != first; });
   if (second == steps.end() || second->step > last.step) return false;
+  // A new scheduler would have changed the rates by now, so this is a decay to the same rates.
+  if (next.step - resumed > second->step) return false;
+  const auto jumps_alike = [&](const Fingerprint& one, const Fingerprint& later) {
+    return later.step == one.step + 1 && one.rates == last.rates && later.rates == next.rates;
+  };
   return (next.rates == first || next.rates == second->rates) &&
-         std::ranges::none_of(steps, [&](const Fingerprint& print) {
-           return print.step == next.step && print.rates == next.rates;
-         });
+         std::ranges::adjacent_find(steps, jumps_alike) == steps.end();
 }
 
-std::map<std::string, std::string> History::compare(const Fingerprint& first,
-                                                    const Fingerprint& again) const {
-  std::map<std::string, std::string> found;
+std::optional<std::int64_t> History::step_with_data_of(const Fingerprint& print) const {
+  const auto same = std::ranges::find_if(steps, [&](const Fingerprint& other) {
+    return other.inputs == print.inputs && other.step != print.step;
+  });
+  return same == steps.end() ? std::nullopt : std::optional(same->step);
+}
+
+bool History::has_other_data(const Fingerprint& print, bool is_first_of_attempt) const {
+  if (print.inputs == 0) return false;
+  const auto newest_first = std::views::reverse(steps);
+  if (const auto original = std::ranges::find(newest_first, print.step, &Fingerprint::step);
+      original != newest_first.end()) {
+    // Another world size has other batches, and a start may add a pass with a mock batch.
+    return original->inputs != 0 && original->inputs != print.inputs &&
+           original->layout == print.layout && original->passes == print.passes;
+  }
+  const auto follows_alike = [&](const Fingerprint& one, const Fingerprint& next) {
+    return one.inputs == steps.back().inputs && next.inputs == print.inputs;
+  };
+  return is_first_of_attempt && step_with_data_of(print) &&
+         std::ranges::adjacent_find(steps, follows_alike) == steps.end();
+}
+
+std::map<std::string, History::Difference> History::compare(const Fingerprint& first,
+                                                            const Fingerprint& again) const {
+  std::map<std::string, Difference> found;
   const bool has_inputs = first.inputs != 0 && again.inputs != 0;
   if (has_inputs && first.inputs != again.inputs) {
-    const auto same = std::ranges::find_if(steps, [&](const Fingerprint& print) {
-      return print.inputs == again.inputs && print.step != again.step;
-    });
-    found["data"] =
+    // Inputs that no step has had may be the same samples with another augmentation.
+    const auto same = step_with_data_of(again);
+    found["data"] = {
         fmt::format("{}. Restore the data loader's position and its random state",
-                    same == steps.end() ? "other inputs than before"
-                                        : fmt::format("the data of step {}", same->step));
+                    same ? fmt::format("the data of step {}", *same) : "other inputs than before"),
+        /*is_unsound=*/same.has_value()};
   }
-  if (first.rates != again.rates)
-    found["learning rate"] = "another learning rate than before. Restore the scheduler's state";
-  if (has_inputs && first.random != again.random)
-    found["random numbers"] =
-        "other random numbers than before, as for dropout. Restore each rank's RNG state";
+  if (first.rates != again.rates) {
+    found["learning rate"] = {"another learning rate than before. Restore the scheduler's state",
+                              /*is_unsound=*/true};
+  }
+  if (has_inputs && first.random != again.random) {
+    found["random numbers"] = {
+        "other random numbers than before, as for dropout. Restore each rank's RNG state"};
+  }
   if (found.empty() && first.before == again.before &&
-      std::abs(first.loss - again.loss) > loss_tolerance * std::abs(first.loss)) {
-    found["loss"] = fmt::format(
-        "a loss of {:.4g} instead of {:.4g}. Restore the model's buffers and frozen weights, and "
-        "the gradient scaler",
-        again.loss, first.loss);
+      std::abs(first.loss - again.loss) > loss_tolerance * std::abs(first.loss) + loss_noise) {
+    found["loss"] = {fmt::format("a loss of {:.4g} instead of {:.4g}. Restore the model's buffers "
+                                 "and frozen weights, and the gradient scaler",
+                                 again.loss, first.loss),
+                     /*is_unsound=*/has_inputs};
   }
   return found;
 }

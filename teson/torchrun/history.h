@@ -33,6 +33,7 @@ struct Fingerprint {
   double loss = 0;
   int passes = 0;  ///< backward passes since the last update; 0: not known
   bool has_diverged = false;
+  bool has_idle_rank = false;  ///< a rank had no data left, and has sat out this step in a `Join`
 
   static Fingerprint read(JsonFields& fields);
 };
@@ -121,12 +122,25 @@ struct History {
   bool has_only_export_of(std::int64_t step) const;
   /// Whether the script turned to a new optimizer in one of the steps in (`after`, `last`].
   bool begins_stage(std::int64_t after, std::int64_t last) const;
+  bool has_uneven_ranks() const;
   /// Whether the learning rates of `next`, which follows `last`, go back to one of the run's first
-  /// two settings, and no earlier run of that step has had them.
-  bool restarts_schedule(const Fingerprint& last, const Fingerprint& next) const;
-  /// How a repeated step differs from its first run: a sentence with the remedy for each subject.
-  std::map<std::string, std::string> compare(const Fingerprint& first,
-                                             const Fingerprint& again) const;
+  /// two settings, as those of a scheduler that has begun anew after step `resumed` would, and
+  /// unlike any earlier step's.
+  bool restarts_schedule(std::int64_t resumed, const Fingerprint& last,
+                         const Fingerprint& next) const;
+  /// Returns another step that has had the inputs of `print`.
+  std::optional<std::int64_t> step_with_data_of(const Fingerprint& print) const;
+  /// Whether `print` has other data than the last run of its step. A step that has never run has
+  /// other data if it repeats an earlier step's, and no earlier epoch has begun so.
+  bool has_other_data(const Fingerprint& print, bool is_first_of_attempt) const;
+
+  struct Difference {
+    std::string text;         ///< with the remedy
+    bool is_unsound = false;  ///< it changes what the model learns, and not just its random draws
+  };
+  /// How a repeated step differs from its first run, by subject.
+  std::map<std::string, Difference> compare(const Fingerprint& first,
+                                            const Fingerprint& again) const;
 };
 
 Fingerprint sum_of(const std::map<int, Fingerprint>& ranks);

@@ -4,6 +4,7 @@
 #include <map>
 #include <optional>
 #include <set>
+#include <string>
 
 #include "teson/controller/control/run_context.h"
 #include "teson/controller/control/supervisor.h"
@@ -53,6 +54,12 @@ struct JobProgress {
   std::optional<Instant> last_step{};
   bool has_diverged = false;      ///< the last step has diverged
   double usual_step_seconds = 0;  ///< the shorter of the last two steps, since a save may delay one
+  /// The script's last error of its own, after `step`. Only a restart with the same data cures it.
+  struct OwnError {
+    std::string text;
+    std::int64_t step = 0;
+  };
+  std::optional<OwnError> own_error{};
   // Of the script's newest checkpoint in this session:
   double save_stall_seconds = 0;
   double save_write_seconds = 0;    ///< from the beginning of the last save until it was complete

@@ -14,6 +14,11 @@ std::string started_over(const Save& save) {
                      save.step);
 }
 
+Landing only_near(std::int64_t step) {
+  return {Landing::Kind::doubtful, step,
+          "the weights are only near that step's, as a moving average would be"};
+}
+
 std::optional<Comparison> compare_at(const History& history, const Samples& samples,
                                      std::int64_t step) {
   return compare_samples(samples, history.samples_at(step), history.samples_at(0));
@@ -77,6 +82,7 @@ class Locator {
     return torchrun::compare_at(history_, samples_, step);
   }
   bool knows_layout() const;
+  bool went_on_otherwise(std::int64_t step) const;
   std::deque<Fingerprint> steps_after(std::int64_t step, bool needs_same_state) const;
   Landing match(std::int64_t step, const std::optional<Comparison>& comparison) const;
   Landing mismatch(std::int64_t step, const Comparison& comparison) const;
@@ -121,15 +127,21 @@ Landing Locator::locate() const {
     return {.kind = doubtful,
             .step = *weights,
             .text = "the weights match, but the optimizer state differs on some rank",
-            .is_unknown = !comparison};
+            .is_unknown = !comparison,
+            // Ranks that make different numbers of steps never had one optimizer state.
+            .is_unsound = !comparison || !history_.has_uneven_ranks()};
   }
-  if (is_comparable && comparison->ranks.size() == ranks_.size()) return match(*step, comparison);
+  if (is_comparable && comparison->ranks.size() == ranks_.size())
+    return went_on_otherwise(*step) ? only_near(*step) : match(*step, comparison);
   Landing landing = by_saving_rank();
   // The script may have changed its state just before it saved, which the other ranks then missed.
   if (is_comparable && landing.kind == wrong_state)
-    return {doubtful, *step,
-            "the ranks that wrote the checkpoint have loaded it, but another rank has a different "
-            "state"};
+    return {.kind = doubtful,
+            .step = *step,
+            .text =
+                "the ranks that wrote the checkpoint have loaded it, but another rank has a "
+                "different state",
+            .is_unsound = true};
   return landing;
 }
 
@@ -140,6 +152,23 @@ bool Locator::knows_layout() const {
            const bool is_at_save = print.step == presumed_ || print.step == presumed_ - 1;
            return !is_at_save || print.layout == first_.layout;
          });
+}
+
+// The loaded weights are those that the script saved, but of no step's fingerprint. The script may
+// have swapped them in only for the save, as it does with a moving average.
+bool Locator::went_on_otherwise(std::int64_t step) const {
+  const auto has = [&](std::int64_t wanted) {
+    return std::ranges::any_of(steps_, [&](const Fingerprint& print) {
+      return print.step == wanted && print.layout == first_.layout;
+    });
+  };
+  // Without the next step, the weights after `step` tell, unless the script changes its weights
+  // between other steps too, as by clamping them.
+  const auto has_change_between = [](const Fingerprint& one, const Fingerprint& next) {
+    return next.step == one.step + 1 && next.before.weights != one.after.weights;
+  };
+  return has(step + 1) || (has(step) && !history_.has_uneven_ranks() &&
+                           std::ranges::adjacent_find(steps_, has_change_between) == steps_.end());
 }
 
 Landing Locator::match(std::int64_t step, const std::optional<Comparison>& comparison) const {
@@ -182,15 +211,15 @@ Landing Locator::mismatch(std::int64_t step, const Comparison& comparison) const
             .text = comparison.has(similar_weights)
                         ? "presumably; both the weights and the optimizer state differ"
                         : "the weights are that step's, but the optimizer state differs",
-            .is_unknown = true};
+            .is_unknown = true,
+            .is_unsound = true};
   }
-  if (comparison.has(similar_weights))
-    return {doubtful, step, "the weights are only near that step's, as a moving average would be"};
+  if (comparison.has(similar_weights)) return only_near(step);
   return match(step, comparison);
 }
 
-// Stopping the script helps only if the optimizer state was saved. And unless the job went on from
-// `step`, a new stage with a new optimizer may have been due.
+// Unless the job went on from `step`, a new stage with a new optimizer may have been due. So the
+// script may still load a later checkpoint, as it may after weights that were only exported.
 Landing Locator::without_optimizer(std::int64_t step) const {
   const bool was_saved = std::ranges::any_of(history_.saves, [&](const Save& save) {
     return save.step == step && save.content == Save::Content::state;
@@ -204,7 +233,8 @@ Landing Locator::without_optimizer(std::int64_t step) const {
                                   ? "no optimizer state"
                                   : "not all of that step's optimizer state on every rank"),
           .repeated = steps_after(step, /*needs_same_state=*/false),
-          .is_unknown = was_saved};
+          .is_unknown = was_saved,
+          .is_unsound = true};
 }
 
 Landing Locator::from_the_start() const {
@@ -245,21 +275,31 @@ Landing Locator::by_saving_rank() const {
   return {.kind = doubtful,
           .step = presumed_,
           .text = "presumably; the script loaded weights that it had at no earlier step",
-          .is_unknown = true};
+          .is_unknown = true,
+          .is_unsound = true};
 }
 
 // The ranks of a torchft group have loaded weights that are related to those of `step`.
-Landing group_landing(std::int64_t step, const Comparison& comparison) {
+Landing group_landing(std::int64_t step, const Comparison& comparison, const Samples& loaded) {
   using enum Landing::Kind;
   using enum Comparison::Finding;
   if (auto wrong = partly_loaded(step, comparison)) return std::move(*wrong);
   if (comparison.has(similar_weights))
     return {doubtful, step, "presumably; the weights are only near that step's"};
-  // A stop would gain nothing if the checkpoint lacks one optimizer, such as DiLoCo's outer one.
-  if (comparison.has(no_optimizer))
-    return {doubtful, step, "the weights match, but the state of an optimizer was not restored"};
-  if (comparison.has(other_optimizer))
-    return {doubtful, step, "the weights are that step's, but the optimizer state differs"};
+  // torchtitan never saves DiLoCo's outer optimizer, so only the loss of all state stops the job.
+  const auto has_state = [](const Sample& sample) { return sample.optimizer.front() != 0; };
+  if (comparison.has(no_optimizer)) {
+    return {.kind = doubtful,
+            .step = step,
+            .text = "the weights match, but the state of an optimizer was not restored",
+            .is_unsound = std::ranges::none_of(loaded, has_state)};
+  }
+  if (comparison.has(other_optimizer)) {
+    return {.kind = doubtful,
+            .step = step,
+            .text = "the weights are that step's, but the optimizer state differs",
+            .is_unsound = true};
+  }
   if (!comparison.has(rounded)) return {checked, step, "weights and optimizer state match"};
   return {
       .step = step, .text = "the state is that step's, but rounded to 16 bits", .is_rounded = true};
@@ -283,7 +323,7 @@ Landing locate_torchft(const History& history, std::int64_t counted, const Sampl
   if (!is_exact && counted > 0 && !compare_at(history, samples, counted))
     return {unchecked, counted,
             "not checked: torchft reports this step, but no checkpoint of it was seen"};
-  if (comparison && comparison->has_weights) return group_landing(*step, *comparison);
+  if (comparison && comparison->has_weights) return group_landing(*step, *comparison, samples);
   if (saved == nullptr) return {doubtful, 0, "no complete checkpoint was seen"};
   if (comparison) return {starts_over, 0, started_over(*saved)};
   return {doubtful, presumed, "presumably; the state cannot be compared with the saved one"};

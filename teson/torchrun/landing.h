@@ -26,6 +26,8 @@ struct Landing {
   bool is_rounded = false;
   bool has_idle_units = false;  ///< as in Comparison
   bool is_unknown = false;      ///< the run never had this state, as with files of two saves
+  /// Though only `doubtful`, the state is known to differ from the run's, so the job must stop.
+  bool is_unsound = false;
 
   bool is_wrong() const { return kind >= Kind::starts_over; }
 };

@@ -23,7 +23,7 @@ enum class NodeReport : std::uint8_t {
   store_ended,  ///< the server of the store has failed
   input,        ///< the digest of something on which the result depends
   compared,     ///< a framework's settings differ from those of the earlier session
-  unprotected,  ///< a file of the earlier session is changed without being kept
+  must_stop,    ///< going on would harm the user's files
   chose,        ///< the checkpoint that we hand to a framework
   save_wanted,  ///< from the keeper, when another part of the controller asks for a checkpoint
   signalled,    ///< a process that handles the signal has got it

@@ -23,20 +23,20 @@ bool has_made_steps(const EndedAttempt& attempt) {
   return attempt.last_step > attempt.first_step;
 }
 
-// An exception's message may hold addresses or sizes that change.
-std::string_view kind_of(const RankFailure& failure) {
+// The exception's type, the signal or the exit code. A message may hold numbers that change.
+std::string_view name_of(const RankFailure& failure) {
   return std::string_view(failure.cause).substr(0, failure.cause.find(':'));
 }
 
-// The kind of the failure, and the frames of its traceback.
+// The name of the failure, and the frames of its traceback.
 std::string place_of(const RankFailure& failure) {
-  std::string place(kind_of(failure));
+  std::string place(name_of(failure));
   for (std::string_view rest = failure.traceback; !rest.empty();)
     if (const auto line = take_line(rest); line.starts_with("  File ")) place += line;
   return place;
 }
 
-// Unlike is_own_failure, it includes CUDA's errors: at one place each time, they are the script's.
+// Whether the failure has a traceback or an exit code of the script's, by which it is recognized.
 bool has_place(const EndedAttempt& attempt) {
   if (!attempt.failure || is_victim(*attempt.failure)) return false;
   return !attempt.failure->traceback.empty() || attempt.failure->is_scripts_status;
@@ -44,10 +44,10 @@ bool has_place(const EndedAttempt& attempt) {
 
 // Whether a rank was killed, has crashed or hung, or has lost a collective. Usually a machine is at
 // fault, so such a failure counts as the script's only if it recurs. An exit code that is not
-// `is_scripts_status` may ask for a restart, unless a shell reports a crash with it.
+// `is_scripts_status` may ask for a restart.
 bool may_be_accident(const EndedAttempt& attempt) {
   if (!attempt.failure || has_place(attempt)) return false;
-  return attempt.failure->is_crash || !attempt.failure->cause.starts_with("exit code");
+  return attempt.failure->kind != RankFailure::Kind::exit_code;
 }
 
 // The attempts that have failed just after a save, newest first. A restart skips what has failed.
@@ -71,7 +71,7 @@ std::optional<EndedAttempt> unresolved_failure(Attempts attempts) {
   const auto skipped = failed_behind_saves(attempts);
   for (const EndedAttempt& each : skipped) {
     if (each.last_step < passed_from || each.is_past_stage) break;
-    const bool recurs = may_be_accident(each) && !accidents.insert(kind_of(*each.failure)).second;
+    const bool recurs = may_be_accident(each) && !accidents.insert(name_of(*each.failure)).second;
     if (recurs || is_own_failure(*each.failure)) return each;
   }
   return std::nullopt;
@@ -126,7 +126,7 @@ bool is_periodic_accident(Attempts attempts) {
   if (!may_be_accident(last)) return false;
   std::vector<std::int64_t> steps;
   for (const EndedAttempt& each : failed_behind_saves(attempts))
-    if (kind_of(*each.failure) == kind_of(*last.failure)) steps.push_back(each.last_step);
+    if (name_of(*each.failure) == name_of(*last.failure)) steps.push_back(each.last_step);
   return has_made_steps(last) && steps.size() >= tries_alike_max && steps[0] == last.last_step &&
          steps[0] - steps[1] == steps[1] - steps[2];
 }
@@ -140,11 +140,11 @@ std::optional<int> hopeless_streak(Attempts attempts) {
     if (each.furthest_step != last.furthest_step) break;
     if (!each.failure || each.falls_back) continue;
     ++failures;
-    if (kind_of(*each.failure) == kind_of(*last.failure)) ++alike;
+    if (name_of(*each.failure) == name_of(*last.failure)) ++alike;
     if (each.may_get_further) break;
   }
-  const bool is_hopeless = failures >= GroupRestarts::kills_max ||
-                           (kind_of(*last.failure) != "SIGKILL" && alike >= tries_alike_max);
+  const bool is_hopeless =
+      failures >= GroupRestarts::kills_max || (!is_kill(*last.failure) && alike >= tries_alike_max);
   return is_hopeless ? std::optional(failures) : std::nullopt;
 }
 
@@ -161,7 +161,7 @@ Outcome decide_outcome(Attempts attempts, int restarts_max) {
   if (count_failures(attempts) > restarts_max)
     return {Outcome::Kind::failed, fmt::format("--max-restarts {} is used up", restarts_max)};
   if (last.falls_back) return {Outcome::Kind::restarts};
-  if (last.has_only_final_export && is_own_exception(*last.failure))
+  if (last.has_only_final_export && last.failure->kind == RankFailure::Kind::exception)
     return {Outcome::Kind::failed,
             "the script had exported its weights, and a restart would train from step 0 again"};
   // If the code has worked after another save, two failures may be chance.

@@ -16,15 +16,21 @@
 namespace teson::cluster::torchrun {
 namespace {
 
-const RankFailure in_validation{0, "KeyError: 'accuracy'", "  File \"train.py\", line 9\nKeyError"};
-const RankFailure in_upload{0, "KeyError: 'token'", "  File \"train.py\", line 30\nKeyError"};
-const RankFailure short_of_memory{0, "OutOfMemoryError: CUDA out of memory", "Traceback"};
-const RankFailure by_exit{.cause = "exit code 1", .is_scripts_status = true};
-const RankFailure of_launcher{.cause = "exit code 1"};
-const RankFailure as_victim{0, "RuntimeError: Connection closed by peer", "Traceback"};
-const RankFailure by_kill{0, "SIGKILL"};
-const RankFailure by_crash{.cause = "SIGSEGV", .is_crash = true};
-const RankFailure by_abort{.cause = "SIGABRT", .is_crash = true};
+using Ending = RankFailure::Kind;
+
+const RankFailure in_validation{0, Ending::exception, "KeyError: 'accuracy'",
+                                "  File \"train.py\", line 9\nKeyError"};
+const RankFailure in_upload{0, Ending::exception, "KeyError: 'token'",
+                            "  File \"train.py\", line 30\nKeyError"};
+const RankFailure short_of_memory{0, Ending::out_of_memory, "OutOfMemoryError", "Traceback"};
+const RankFailure on_gpu{0, Ending::gpu_error, "AcceleratorError: device-side assert", "Traceback"};
+const RankFailure by_exit{
+    .kind = Ending::exit_code, .cause = "exit code 1", .is_scripts_status = true};
+const RankFailure of_launcher{0, Ending::exit_code, "exit code 1"};
+const RankFailure as_victim{0, Ending::collective, "RuntimeError: Connection closed", "Traceback"};
+const RankFailure by_kill{0, Ending::kill, "SIGKILL"};
+const RankFailure by_crash{0, Ending::crash, "SIGSEGV"};
+const RankFailure by_abort{0, Ending::abort, "SIGABRT"};
 
 // An attempt of a script that saves after every tenth step.
 EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFailure> failure = {}) {
@@ -105,7 +111,7 @@ TEST(Outcome, a_crash_after_the_scripts_end_has_skipped_nothing) {
 }
 
 TEST(Outcome, an_abort_after_the_last_save_is_the_scripts_only_if_it_recurs) {
-  const RankFailure behind_shell{.cause = "exit code 134", .is_crash = true};
+  const RankFailure behind_shell{0, Ending::abort, "exit code 134"};
   for (const RankFailure& abort : {by_abort, behind_shell}) {
     expect_outcomes({
         {{steps(0, 30, abort), steps(30, 30)}, Outcome::Kind::completed},
@@ -124,6 +130,7 @@ TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not
       {{steps(0, 30, of_launcher), steps(30, 30)}, Kind::completed},
       {{steps(0, 30, by_kill), steps(30, 30, in_upload), steps(30, 30)}, Kind::completed},
       {{steps(0, 30, in_validation), steps(30, 30)}, Kind::failed, "with KeyError: 'accuracy'"},
+      {{steps(0, 30, on_gpu), steps(30, 30)}, Kind::failed, "device-side assert"},
       {{steps(0, 30, by_exit), steps(30, 30, by_kill), steps(30, 30)}, Kind::failed, "exit code 1"},
       {{steps(0, 14, by_kill), steps(10, 10)}, Kind::failed, "up to step 14 without saving"},
       {{steps(0, 4, by_kill), steps(0, 0)}, Kind::failed, "up to step 4 without saving"},

@@ -170,6 +170,7 @@ void Progress::accept(const Landing& landing) {
 }
 
 void Progress::commit(Step step) {
+  if (!fault_.empty()) return;
   Fingerprint& print = step.print;
   const auto& steps = history_.steps;
   // Trial steps, as of a warm-up or a search for the learning rate, end where they began.
@@ -196,8 +197,10 @@ void Progress::commit(Step step) {
           "the parameters or the world size, now {}, have changed, and perhaps the global batch",
           world_size_));
   }
+  if (job_.own_error && must_be_sound_) check_cure(print);
   if (!repeated_.empty()) compare(print);
   if (at_loaded_rates_) follow_schedule(step);
+  if (!fault_.empty()) return;
   if (restarts_job || print.step > steps.back().step)
     job_.record(as_json(history_.steps.emplace_back(print)), /*is_durable=*/false);
   report(step, restarts_job ? step.began() : step.ended);
@@ -259,13 +262,13 @@ void Progress::compare(const Fingerprint& again) {
   const int passes = repeated_.front().passes;
   if (again.step == first_->step && passes > 0 && again.passes != passes)
     return repeated_.pop_front();
-  for (const auto& [subject, text] : history_.compare(repeated_.front(), again)) {
-    if (differences_.insert(subject).second)
-      run_.journal.warning(job::Topic::resume_differs,
-                           fmt::format("the resume differs: step {} has {}", again.step, text));
+  for (const auto& [subject, difference] : history_.compare(repeated_.front(), again)) {
+    if (differences_.insert(subject).second || (difference.is_unsound && must_be_sound_))
+      on_difference(fmt::format("step {} has {}", again.step, difference.text),
+                    difference.is_unsound);
   }
   repeated_.pop_front();
-  if (!repeated_.empty()) return;
+  if (!repeated_.empty() || !fault_.empty()) return;
   if (again.inputs == 0) {
     run_.journal.warning(
         "data and random numbers are not checked, since no call of the model was seen");
@@ -282,15 +285,34 @@ void Progress::compare(const Fingerprint& again) {
 void Progress::follow_schedule(const Step& step) {
   const Fingerprint last = *std::exchange(at_loaded_rates_, std::nullopt);
   const bool has_changed = step.print.rates != last.rates;
-  if (has_changed && history_.restarts_schedule(last, step.print)) {
-    if (differences_.contains("learning rate")) return;
-    run_.journal.warning(
-        job::Topic::resume_differs,
+  if (has_changed && history_.restarts_schedule(first_step(), last, step.print)) {
+    if (!differences_.insert("learning rate").second) return;
+    on_difference(
         fmt::format("in step {}, the learning rate jumps back to {:.4g}, as at the start of the "
                     "run. Unless the schedule restarts there, restore the scheduler's state",
-                    step.print.step, step.rate));
+                    step.print.step, step.rate),
+        /*is_unsound=*/true);
   } else if (!has_changed || step.print.step == first_->step) {
     at_loaded_rates_ = step.print;  // The first step's rates come from the optimizer's state.
+  }
+}
+
+// A script that fails on a batch would get past its error by reading other batches.
+void Progress::check_cure(const Fingerprint& print) {
+  const JobProgress::OwnError& error = *job_.own_error;
+  if (print.step > error.step + 1) return job_.own_error.reset();
+  if (!history_.has_other_data(print, /*is_first_of_attempt=*/print.step == first_->step)) return;
+  differences_.insert("data");
+  fault_ = fmt::format(
+      "{}; the restart has other data in step {}, so it would hide that error instead of curing it",
+      error.text, print.step);
+}
+
+void Progress::on_difference(const std::string& text, bool is_unsound) {
+  if (!is_unsound || !must_be_sound_) {
+    run_.journal.warning(job::Topic::resume_differs, "the resume differs: " + text);
+  } else if (fault_.empty()) {
+    fault_ = "wrong resume: " + text;
   }
 }
 

@@ -65,6 +65,11 @@ class Progress {
   bool is_comparing() const { return awaits_verdict() || !repeated_.empty(); }
   /// What has differed in the repeated steps.
   const std::set<std::string>& differences() const { return differences_; }
+  /// Whether an unsound resume ends the run. After a completed run, nothing has failed, and the
+  /// script's own way to go on from its checkpoint is what it would do under torchrun.
+  bool must_be_sound() const { return must_be_sound_; }
+  /// Why the steps after an accepted resume must end the run, or empty. No later step is recorded.
+  const std::string& fault() const { return fault_; }
 
  private:
   struct Step {
@@ -88,11 +93,15 @@ class Progress {
   void announce(const Landing& landing, const Step& first);
   void compare(const Fingerprint& again);
   void follow_schedule(const Step& step);
+  void check_cure(const Fingerprint& print);
+  void on_difference(const std::string& text, bool is_unsound);
 
   const RunContext& run_;
   JobProgress& job_;
   History& history_ = job_.history;
   const int replica_;
+  const bool must_be_sound_ = job_.settings.resume_check == Settings::ResumeCheckMode::stop &&
+                              history_.notes.is_completed != true;
   int world_size_ = 0;
   std::string optimizer_;
   std::map<int, std::int64_t> offsets_;  ///< the count at which each rank's process joined
@@ -109,6 +118,7 @@ class Progress {
   OpenSaves saves_{job_};
   std::deque<Fingerprint> repeated_;
   std::set<std::string> differences_;
+  std::string fault_;
   /// The latest step, from a resume until the learning rates first change.
   std::optional<Fingerprint> at_loaded_rates_;
 };

@@ -35,6 +35,7 @@ bool lies_in_output_folder(const Save& newest, const std::string& path) {
 }  // namespace
 
 std::string Repetition::describe_changes() const {
+  if (changes.empty()) return "the earlier run has completed";
   const auto shown = std::span(changes).first(std::min(changes.size(), changes_shown_max));
   return fmt::format("the inputs have changed ({}{})", fmt::join(shown, ", "),
                      shown.size() < changes.size() ? ", …" : "");
@@ -46,11 +47,10 @@ std::string Repetition::reason_for_new_run(const History& history, const Start& 
   if (landing.kind == Landing::Kind::checked) return "";
   const Save* const newest = history.newest_complete_save();
   if (is_outdated() || (newest == nullptr && !changes.empty())) return describe_changes();
-  if (newest == nullptr) return was_completed ? "the earlier run has completed" : "";
+  if (newest == nullptr) return was_completed ? describe_changes() : "";
   if (has_lost_checkpoints) return "the earlier run's checkpoints are gone";
   if (was_completed && landing.step == 0 && !start.repeats_first_steps)
     return "its first steps differ from those of the completed run";
-  if (was_completed && landing.step == 0 && has_lost_files) return "the script starts over";
 
   // A script that has loaded something goes on to later steps, each perhaps with a new folder.
   const bool has_loaded = landing.step > 0 || start.has_optimizer_state;

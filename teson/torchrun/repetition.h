@@ -22,11 +22,10 @@ struct Repetition {
   /// The files, variables and settings that differ (python/teson/torchrun/node/inputs.py).
   std::vector<std::string> changes{};
   bool has_lost_checkpoints = false;  ///< no recorded checkpoint exists any more
-  bool has_lost_files = false;        ///< the script has changed files that cannot be restored
 
   /// Whether a completed run's inputs have changed, so that its result is not the one asked for.
   bool is_outdated() const { return was_completed && !changes.empty(); }
-  /// As in "the inputs have changed (train.yaml, $SEED)".
+  /// As in "the inputs have changed (train.yaml, $SEED)", or else that the run has completed.
   std::string describe_changes() const;
   /// Empty if the command continues the run. `save`: what the script is about to write, or null.
   std::string reason_for_new_run(const History& history, const Start& start,

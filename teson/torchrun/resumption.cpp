@@ -78,7 +78,10 @@ bool Resumption::has_nothing_to_load() const {
 Sequel Resumption::check(const Save* save, bool is_strict) {
   Landing landing = progress_->landing();
   if (job_.repetition && !snapshots_.is_loaded()) {
-    const auto reason = job_.repetition->reason_for_new_run(history_, progress_->start(), save);
+    auto reason = job_.repetition->reason_for_new_run(history_, progress_->start(), save);
+    // Not every input can be compared, so the earlier result cannot stand in for this one.
+    if (reason.empty() && job_.repetition->was_completed && landing.step == 0)
+      reason = "the earlier run has completed, and the script starts over";
     if (!reason.empty()) {
       begin_new_run(reason);
       return {};
@@ -90,21 +93,27 @@ Sequel Resumption::check(const Save* save, bool is_strict) {
   // heal this group.
   if (progress_->has_peers() && landing.step + 1 < history_.steps.back().step)
     return {.restart = "torchft did not heal it, so it is behind a group that still runs"};
-  if (history_.notes.is_completed == true && landing.step == 0) {
-    announce_same_run(
-        ". That run has completed, and the script would start over, so it is stopped");
-    warn_of_earlier_result();
+  // The lost controller has seen this very command complete.
+  if (run_.hosts.is_takeover && history_.notes.is_completed == true && landing.step == 0)
     return {.run_end = {{.kind = job::EndKind::completed, .step = history_.steps.back().step}}};
-  }
+  const bool is_wrong = landing.is_wrong() || (landing.is_unsound && progress_->must_be_sound());
   if ((landing.is_wrong() || landing.is_unknown) && !job_.settings.uses_torchft &&
       fallback_.on_wrong_state(choice_, landing.is_wrong() ? refusal_of(landing) : ""))
     return {.restart = "it goes back to an earlier state"};
-  if (landing.is_wrong() && job_.settings.resume_check == Settings::ResumeCheckMode::stop)
+  if (is_wrong && job_.settings.resume_check == Settings::ResumeCheckMode::stop)
     return {.run_end = {{.reason = refusal_of(landing)}}};
   accept(landing);
   if (is_strict && (landing.kind != Landing::Kind::checked || landing.is_rounded))
     return {.run_end = {{.reason = "check failed: " + landing.text}}};
   return {};
+}
+
+Sequel Resumption::check_steps() {
+  if (!snapshots_.accepts_steps(*progress_)) return {.restart = "a snapshot has failed"};
+  if (progress_->fault().empty()) return {};
+  return {.run_end = {{.reason = progress_->fault() +
+                                 ". The job was stopped before its next save. To train on all the "
+                                 "same, give --resume-check=warn"}}};
 }
 
 void Resumption::accept(const Landing& landing) {
@@ -116,7 +125,9 @@ void Resumption::accept(const Landing& landing) {
   job_.history.notes.has_resumed |= is_right;
   fallback_.on_accepted(/*keeps_files=*/!is_right);  // records the notes
   progress_->accept(landing);
-  nodes_.tell_all(Order::verdict, {{"verdict", is_right ? "right" : "doubtful"}});
+  nodes_.tell_all(Order::verdict, {{"verdict", is_right ? "right" : "doubtful"},
+                                   {"resumed_step", landing.step},
+                                   {"base", progress_->step() - progress_->count()}});
   if (!is_right)
     run_.journal.warning(fmt::format(
         "this restart may have lost work, so any earlier files that it replaces are kept in '{}'",
@@ -137,9 +148,14 @@ Sequel Resumption::on_end_without_steps(bool has_failed) {
   if (has_failed) return {};
   fallback_.on_accepted(/*keeps_files=*/false);
   if (history_.steps.empty()) return {};
+  // Tesón has handed the final checkpoint to a framework, which would otherwise have trained.
+  if (job_.repetition && job_.repetition->was_completed && !choice_.paths.empty() &&
+      choice_.words.empty())
+    return {.run_end = {{.reason = "nothing was trained, since the earlier run of this command has "
+                                   "completed. To train again, give --start-anew. To accept that "
+                                   "run's result, give --same-run"}}};
   if (job_.repetition) announce_same_run("");
   run_.journal.show("the script has ended without a further step, so its state is not checked");
-  warn_of_earlier_result();
   return {};
 }
 
@@ -192,13 +208,6 @@ void Resumption::announce_same_run(const std::string& more) {
   run_.journal.show(
       fmt::format("this command continues its earlier run{}{}. For a new run, give --start-anew",
                   has_changes ? ", although " + job_.repetition->describe_changes() : "", more));
-}
-
-void Resumption::warn_of_earlier_result() {
-  if (!job_.repetition || !job_.repetition->was_completed) return;
-  run_.journal.warning(
-      "the result is still that of the completed run. Streamed data and files that it "
-      "never opened are not compared; if those have changed, give --start-anew");
 }
 
 }  // namespace teson::cluster::torchrun

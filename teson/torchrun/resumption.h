@@ -42,6 +42,8 @@ class Resumption {
   /// Gives the verdict on the resume. `save`: what a rank is about to write, or null.
   /// `is_strict`: any doubt ends the run, as for --check.
   Sequel check(const Save* save, bool is_strict);
+  /// Judges the steps that have followed an accepted resume. Call it after each step and `check`.
+  Sequel check_steps();
   /// All ranks have succeeded before any step was checked. `has_failed`: work is left all the same.
   Sequel on_end_without_steps(bool has_failed);
   /// All ranks have succeeded. `has_work_left`: they have exited early, as at a time limit.
@@ -68,7 +70,6 @@ class Resumption {
   void accept(const Landing& landing);
   void begin_new_run(const std::string& reason);
   void announce_same_run(const std::string& more);
-  void warn_of_earlier_result();
 
   const RunContext& run_;
   JobProgress& job_;

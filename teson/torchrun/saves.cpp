@@ -19,6 +19,7 @@ Write Write::read(JsonFields& fields) {
           .kept = fields.text("kept"),
           .replaces = fields.optional_text("replaces"),
           .begins = fields.flag("begins"),
+          .appends = fields.flag("appends"),
           .waits = fields.flag("waits")};
 }
 

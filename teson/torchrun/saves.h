@@ -23,7 +23,9 @@ struct Write {
   std::string kept{};      ///< the label under which the rank keeps the replaced files
   std::string replaces{};  ///< an existing path that the write replaces, or empty
   bool begins = false;     ///< a known writer begins, and will report its end
-  bool waits = false;      ///< the rank waits for the order `may_write`
+  /// The rank only asks for the verdict, before it appends to a file as an earlier attempt did.
+  bool appends = false;
+  bool waits = false;  ///< the rank waits for the order `may_write`
 
   static Write read(JsonFields& fields);
 };

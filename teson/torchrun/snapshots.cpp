@@ -5,6 +5,7 @@
 #include <utility>
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
 #include "teson/torchrun/failures.h"
@@ -230,11 +231,12 @@ bool Snapshots::accepts(const Landing& landing) {
 }
 
 // A script that saves between epochs may resume exactly only there.
-bool Snapshots::accepts_data(const Progress& progress) {
-  if (!is_loaded() || !progress.differences().contains("data") ||
-      job_.settings.resume_check != Settings::ResumeCheckMode::stop)
-    return true;
-  reject("a resume from one changes the data. To accept that: --resume-check warn",
+bool Snapshots::accepts_steps(const Progress& progress) {
+  const bool has_other_data = progress.differences().contains("data") &&
+                              job_.settings.resume_check == Settings::ResumeCheckMode::stop;
+  if (!is_loaded() || (!has_other_data && progress.fault().empty())) return true;
+  reject(fmt::format("a resume from one changes the {}. To accept that: --resume-check warn",
+                     fmt::join(progress.differences(), " and the ")),
          /*is_final=*/true);
   return false;
 }

@@ -38,9 +38,9 @@ class Snapshots {
   /// Checks a resume from a snapshot. Returns false if the attempt must be restarted from the
   /// script's own checkpoint.
   bool accepts(const Landing& landing);
-  /// Checks after each step that a resume from a snapshot has not changed the data. Returns false
+  /// Checks after each step that a resume from a snapshot has not changed the steps. Returns false
   /// if the attempt must be restarted from the script's own checkpoint.
-  bool accepts_data(const Progress& progress);
+  bool accepts_steps(const Progress& progress);
   /// The attempt has failed before its verdict. Returns whether the snapshot gets the blame.
   bool on_failed_start(bool may_be_from_loading);
   /// Disables snapshots for this session, and removes the current snapshot.

@@ -17,12 +17,12 @@ TEST(StackGroups, the_rarest_place_comes_first) {
 }
 
 TEST(Torchrun, a_victim_that_reports_first_is_not_blamed) {
-  const RankFailure victim{0, "RuntimeError: Connection closed by peer"};
-  EXPECT_EQ(first_cause({victim, {2, "SIGKILL"}}, {1}).rank, 2);
-  EXPECT_EQ(first_cause({victim, {2, "SIGABRT"}}, {}).rank, 2);
-  EXPECT_EQ(first_cause({victim, {2, "SIGABRT"}}, {1}).rank, 1);
-  const RankFailure of_torchft{1, R"(RuntimeError: status: Unknown, message: "transport error")"};
-  EXPECT_EQ(first_cause({of_torchft, {0, "SIGKILL"}}, {}).rank, 0);
+  using Kind = RankFailure::Kind;
+  const RankFailure victim{0, Kind::collective, "RuntimeError: Connection closed by peer"};
+  EXPECT_EQ(first_cause({victim, {2, Kind::kill, "SIGKILL"}}, {1}).rank, 2);
+  EXPECT_EQ(first_cause({victim, {2, Kind::abort, "SIGABRT"}}, {}).rank, 2);
+  EXPECT_EQ(first_cause({victim, {2, Kind::abort, "SIGABRT"}}, {1}).rank, 1);
+  EXPECT_EQ(first_cause({victim, {2, Kind::exception, victim.cause}}, {1}).rank, 2);
 }
 
 TEST(Torchrun, a_torchft_resume_is_located_by_the_weights_before_the_managers_count) {
@@ -108,7 +108,7 @@ TEST(Torchrun, a_schedule_restarts_if_it_goes_back_to_its_first_rates) {
                                   {.step = 4, .rates = 10},
                                   {.step = 5, .rates = 40}}};
   const auto restarts = [&](std::int64_t step, std::uint64_t rates, State before = {}) {
-    return history.restarts_schedule(history.steps[step - 2],
+    return history.restarts_schedule(step - 1, history.steps[step - 2],
                                      {.step = step, .before = before, .rates = rates});
   };
   EXPECT_TRUE(restarts(6, 10));
@@ -117,6 +117,18 @@ TEST(Torchrun, a_schedule_restarts_if_it_goes_back_to_its_first_rates) {
   EXPECT_FALSE(restarts(2, 20));          // still the warm-up
   EXPECT_FALSE(restarts(4, 10));          // as without a resume
   EXPECT_FALSE(restarts(6, 10, {0, 7}));  // another optimizer
+  // Long after the resume, a decay may pass the rate of the warm-up.
+  EXPECT_FALSE(history.restarts_schedule(2, history.steps[4], {.step = 6, .rates = 10}));
+}
+
+TEST(Torchrun, other_data_is_told_from_an_epoch_that_begins_again) {
+  History history{.steps = {{.step = 1, .inputs = 1}, {.step = 2, .inputs = 2}}};
+  EXPECT_FALSE(history.has_other_data({.step = 2, .inputs = 2}, true));
+  EXPECT_TRUE(history.has_other_data({.step = 2, .inputs = 9}, false));
+  EXPECT_FALSE(history.has_other_data({.step = 3, .inputs = 9}, true));
+  EXPECT_TRUE(history.has_other_data({.step = 3, .inputs = 1}, true));
+  history.steps.insert(history.steps.end(), {{.step = 3, .inputs = 1}, {.step = 4, .inputs = 2}});
+  EXPECT_FALSE(history.has_other_data({.step = 5, .inputs = 1}, true));
 }
 
 // Three steps of a first stage, and three of a second, which saves after step 5.

@@ -46,8 +46,7 @@ RankFailure Teardown::first_failure(const Stalls& stalls) const {
 // Whatever its message, an error that ends a long wait within a step may be a timeout.
 bool Teardown::has_hidden_cause(const Stalls& stalls) const {
   const RankFailure first = first_failure(stalls);
-  return first.cause.starts_with("hang") || is_victim(first) ||
-         stalls.stuck() >= Stalls::lasting_min;
+  return is_hang(first) || is_victim(first) || stalls.stuck() >= Stalls::lasting_min;
 }
 
 }  // namespace teson::cluster::torchrun

@@ -192,7 +192,7 @@ class TorchrunJob::Node {
     if (is_due(step() + 1) && attempt_->strike != Strike::torn_save) return strike();
     attempt_->issued[rank_] = count_ + 1;
     if (std::ranges::min(attempt_->issued) <= count_ || attempt_->blocked == count_ + 1) {
-      if (now() >= attempt_->breaks_at) fail("RuntimeError: Connection closed by peer");
+      if (now() >= attempt_->breaks_at) fail("collective", "RuntimeError: Connection closed");
       return;
     }
     if (is_held_) return;
@@ -257,7 +257,7 @@ class TorchrunJob::Node {
       const std::string cause = kind == raise ? "ValueError: a bug" : "SIGKILL";
       job_.causes_.push_back(who + cause);
       sleep_for(sim::draw(job_.random_, 1s));  // so that victims may be heard first
-      fail(cause);
+      fail(kind == raise ? "exception" : "kill", cause);
     }
   }
 
@@ -272,9 +272,9 @@ class TorchrunJob::Node {
     job_.causes_.push_back(fmt::format("faulty host 'host{}'", *job_.cut_host_));
   }
 
-  void fail(const std::string& cause) {
+  void fail(const char* kind, const std::string& cause) {
     job_.failed_at_ = std::min(job_.failed_at_, now());
-    report("failed", {{"cause", cause}, {"traceback", ""}});
+    report("failed", {{"failure_kind", kind}, {"cause", cause}, {"traceback", ""}});
     exit(/*is_clean=*/false);
   }
   void exit(bool is_clean) {

@@ -110,7 +110,7 @@ BUGS = {
         symptom="the save is not complete",
     ),
     "17fe7eac-another_runs_checkpoint": Bug(
-        file="torchrun/protection.py",
+        file="torchrun/files/protection.py",
         fixed='bool(job.options["resume"])',
         reverted="False",
         test=SIGTERM,

@@ -17,7 +17,7 @@ import pytest
 
 from teson.torchrun import frameworks, messages
 from teson.torchrun.node.storage import Storage
-from teson.torchrun.protection import Protection
+from teson.torchrun.files.protection import Protection
 from teson.torchrun.snapshots.compile_caches import CompileCaches
 
 AUTOGRAD = "torch._functorch._aot_autograd.autograd_cache"

@@ -4,7 +4,9 @@ import pytest
 from interpreter import PACKAGE
 from torchrunning import MATCHES, SCRIPTS, TWO, expect, start
 
-pytestmark = [pytest.mark.slow, pytest.mark.forks("torch")]
+pytestmark = pytest.mark.forks("torch")
+SLOW = pytest.mark.slow
+SOAK = pytest.mark.soak
 
 
 def run_with(case, habit, *options):
@@ -15,9 +17,9 @@ def run_with(case, habit, *options):
 @pytest.mark.parametrize(
     ("habit", "said", "saved_step"),
     [
-        ("always_raises", "KeyError: 'accuracy'; the script has failed here after", 20),
-        ("always_exits", "exit code 1; the script has failed here after", 20),
-        ("skips_existing", "without saving it", 10),
+        pytest.param("always_raises", "'accuracy'; the script has failed here", 20, marks=SLOW),
+        pytest.param("always_exits", "exit code 1; the script has failed here", 20, marks=SOAK),
+        pytest.param("skips_existing", "without saving it", 10, marks=SOAK),
     ],
 )
 def test_a_job_that_has_not_done_its_work_fails_and_keeps_its_checkpoint(
@@ -30,27 +32,39 @@ def test_a_job_that_has_not_done_its_work_fails_and_keeps_its_checkpoint(
     assert torch.load(case.folder / "out/last.pt")[0] == saved_step
 
 
-def test_a_restart_without_work_left_does_not_hide_an_exception(case):
-    expect(run_with(case, "raises_at_the_end"), 1, "failed after step 40 with KeyError")
+@pytest.mark.parametrize(
+    ("habit", "error"),
+    [
+        pytest.param("names_cuda_at_the_end", "RuntimeError", marks=SLOW),
+        pytest.param("is_reset_at_the_end", "ConnectionResetError", marks=SOAK),
+        pytest.param("raises_at_the_end", "KeyError", marks=SOAK),
+    ],
+)
+def test_a_restart_without_work_left_does_not_hide_an_exception(case, habit, error):
+    expect(run_with(case, habit), 1, f"failed after step 40 with {error}")
 
 
+@pytest.mark.slow
 def test_a_single_exception_after_a_save_is_survived(case):
     run = expect(run_with(case, "raises_once"), 0, f"from step 10 ({MATCHES}")
     assert run.summary()["steps"] == 40
 
 
+@pytest.mark.slow
 def test_a_kill_just_after_the_last_checkpoint_is_in_place_is_survived(case):
     run = expect(run_with(case, "dies_in_the_last_save"), 0, "ended without a further step")
     assert run.summary()["steps"] == 40 and run.summary()["failures_total"] == 1
 
 
 @pytest.mark.cold
+@pytest.mark.soak
 def test_a_forked_child_dies_of_sigterm(case):
     expect(run_with(case, "forks", "--max-restarts=0"), 0)
 
 
 @pytest.mark.cold
 @pytest.mark.parametrize("habit", ["signals_itself", "is_signalled"])
+@pytest.mark.soak
 def test_a_sigterm_outside_a_preemption_ends_the_rank(case, habit):
     run = expect(run_with(case, habit), 0, f"from step 10 ({MATCHES}")
     (failure,) = run.summary()["failures"]

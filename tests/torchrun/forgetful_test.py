@@ -1,4 +1,4 @@
-"""What a script forgets at a resume is reported, and a new run takes only Tesón's own files."""
+"""What a script forgets at a resume is found, and a new run takes only Tesón's own files."""
 
 import signal
 
@@ -16,19 +16,19 @@ def run_with(case, habit, **variables):
     return start(case, *words, **{"PYTHONPATH": PACKAGE} | variables)
 
 
-def test_a_warm_up_that_begins_again_after_a_requested_save_is_reported(case):
+def test_a_warm_up_that_begins_again_after_a_requested_save_is_stopped(case):
     run = run_with(case, "warms_up", WAIT=22)
     run.wait_step(22)
     run.process.send_signal(signal.SIGTERM)
     expect(run, 1, "stopped")
-    run = expect(run_with(case, "warms_up"), 0, MATCHES)
+    run = expect(run_with(case, "warms_up"), 1, MATCHES, "wrong resume")
     # The second step of the warm-up has a twentieth of the full rate.
     assert "jumps back to 0.0005," in run.text() or "another learning rate" in run.text()
 
 
-def test_a_decay_that_begins_again_is_reported(case):
+def test_a_decay_that_begins_again_is_stopped(case):
     run = run_with(case, "decays_by_epoch", KILL=31)
-    expect(run, 0, "from step 30", "in step 32, the learning rate jumps back to 0.01,")
+    expect(run, 1, "from step 30", "in step 32, the learning rate jumps back to 0.01,")
 
 
 @pytest.mark.parametrize("habit", ["warms_up", "decays_by_epoch"])
@@ -42,16 +42,17 @@ def test_a_right_resume_gets_no_warning_and_keeps_no_files(case, habit):
     ("habit", "kill", "width"),
     [
         ("picks_best", 34, 8),
-        ("picks_best", 24, 40_000),  # A large file is kept as a hard link.
+        ("picks_best", 24, 40_000),
         ("picks_best_at_start", 34, 8),
-        ("picks_best_anew", 34, 40_000),
+        ("picks_best_anew", 34, 40_000),  # A large file is kept as a hard link.
         ("picks_best_anew", 54, 8),  # No step follows the save.
     ],
 )
 def test_the_best_model_is_kept_if_a_restart_overwrites_it(case, habit, kill, width):
     import torch
 
-    run = expect(run_with(case, habit, KILL=kill, WIDTH=width), 0, "that it has not loaded")
+    run = run_with(case, habit, KILL=kill, WIDTH=width, PET_RESUME_CHECK="warn")
+    expect(run, 0, "that it has not loaded")
     (kept,) = (each for each in run.folder.glob("kept/**/*") if each.is_file())
     assert kept.name == "best.pt" and torch.load(kept)[0] == 20
     assert torch.load(case.folder / "out/best.pt")[0] > 20
@@ -59,7 +60,7 @@ def test_the_best_model_is_kept_if_a_restart_overwrites_it(case, habit, kill, wi
 
 def test_a_changed_package_begins_a_new_run(case):
     (packages := case.folder / "site-packages").mkdir()
-    for steps, said in [(20, ""), (20, "would start over"), (40, NEW)]:
+    for steps, said in [(20, ""), (20, "the script starts over"), (40, NEW)]:
         (packages / "recipes.py").write_text(f"STEPS = {steps}\n")
         run = expect(run_with(case, "has_a_package", PYTHONPATH=f"{PACKAGE}:{packages}"), 0, said)
         assert run.summary()["steps"] == steps

@@ -122,16 +122,10 @@ def compare(case, seed, edits=None, **chosen):
     print(settings, edits)
     folder = Path(tempfile.mkdtemp(dir=os.environ.get("TESON_TEST_FOLDER", case.folder)))
     users = [User(folder, launcher, settings) for launcher in LAUNCHERS]
-    result = None
     for edit in ["nothing", *edits]:
         theirs, ours = (user.run_after(edit) for user in users)
         assert set(theirs["status"]) == {0} and theirs["stderr"]
-        final = users[0].variables.get("OUT", users[0].settings["out"]) + "/final"
-        if edit == "nothing" and result:  # The completed run need not be trained again.
-            assert ours["status"] == [0] and ours[final] in (result, theirs[final])
-        else:
-            assert ours == theirs
-        result = theirs[final]
+        assert ours == theirs
 
 
 @pytest.mark.slow
@@ -140,12 +134,6 @@ def test_edits_between_commands(case, uses_trainer):
     edits = ["late_data", "rollback", "sweep", "delete_output"]
     habits = [each for each in HABITS if each != "clears_output"]
     compare(case, 0, edits, uses_trainer=uses_trainer, resumes=False, habits=habits)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
-def test_sample(case, seed):
-    compare(case, seed)
 
 
 @pytest.mark.soak

@@ -24,8 +24,10 @@ def expect_save(case, run, step):
     assert "cannot be asked" not in run.text() and not run.summary()["failures"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("whom", ["all", "by_name"])
+@pytest.mark.parametrize(
+    "whom",
+    [pytest.param("all", marks=pytest.mark.slow), pytest.param("by_name", marks=pytest.mark.soak)],
+)
 def test_a_preemption_saves_although_the_loader_has_workers(case, whom):
     psutil = pytest.importorskip("psutil")
     run = start_with_workers(case)

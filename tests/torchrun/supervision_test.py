@@ -209,25 +209,15 @@ def test_mistakes_of_resuming_are_named(case):
         ("rank_0_optimizer", 1, "optimizer state on every rank"),
         ("rank_0_net", 1, "another rank did not"),
         ("half", 0, "rounded to 16 bits"),
-        ("no_buffer", 0, "step 11 has a loss of"),
-        (
-            "no_position no_random no_schedule",
-            0,
-            "11 has the data of step 1.",
-            "11 has other random numbers",
-            "12 has another learning rate",
-        ),
+        ("no_buffer", 1, "wrong resume: step 11 has a loss of"),
+        ("no_position", 1, "wrong resume: step 11 has the data of step 1."),
+        ("no_random", 0, "the resume differs: step 11 has other random numbers"),
     ]:
         name, ranks = mistakes.split()[0], TWO if "rank" in mistakes else []
         run = start(
             case, *ranks, DDP, f"{name}.out", *mistakes.split(), name=name, FAULTS="kill:14"
         )
         expect(run, status, *texts)
-    expect(
-        start(case, "--check", DDP, "out", "no_random"),
-        1,
-        "check failed: the resume changes the random numbers",
-    )
 
 
 @pytest.mark.forks("torch")

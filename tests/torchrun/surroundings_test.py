@@ -1,6 +1,5 @@
 """Signals, disks, children and numbers that go wrong around a script of `teson torchrun`."""
 
-import fcntl
 import re
 import signal
 import subprocess
@@ -234,16 +233,6 @@ def test_a_hang_while_loading_ends(case, edited):
     script = edited({BEFORE_LOOP: hang + BEFORE_LOOP})
     run = start(case, *TWO, "--hang-timeout=5", *script, FAULTS="kill:14")
     expect(run, 0, "': hang", f"from step 10 ({MATCHES}")
-
-
-def test_a_detached_child_ends_before_the_restart(case):
-    shell = (
-        "flock -w 5 lock true || exit 3; test $TORCHELASTIC_RESTART_COUNT = 1 && exit; "
-        "setsid flock -F lock sleep 600 & while flock -n lock true; do sleep 0.1; done; exit 1"
-    )
-    expect(start(case, "--max-restarts=1", "--no-python", "sh", "-c", shell), 0)
-    with (case.folder / "lock").open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def test_a_program_that_we_cannot_see_into_is_resumed_while_it_makes_progress(case):

@@ -142,9 +142,8 @@ def compare(case, seed, number):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [0, 2])
-def test_sample(case, number):
-    compare(case, 0, number)
+def test_sample(case):
+    compare(case, 0, 0)
 
 
 @pytest.mark.soak

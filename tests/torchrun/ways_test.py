@@ -160,10 +160,11 @@ def test_a_chain_of_jobs_goes_on_until_no_work_is_left(case, words):
     assert_torchruns_result(case, **way)
 
 
-def test_a_completed_script_that_would_start_over_changes_nothing(case):
+def test_a_completed_script_that_starts_over_trains_again_unless_it_is_the_same_run(case):
     expect(run_ours(case, mistake="starts_over"), 0)
     before = sorted(files_below(case.folder / "out"))
-    for _ in range(2):
-        run = expect(run_ours(case, mistake="starts_over"), 0, "would start over")
-        assert (run.summary()["status"], run.summary()["steps"]) == ("completed", 30)
-        assert sorted(files_below(case.folder / "out")) == before
+    run = expect(run_ours(case, mistake="starts_over"), 0, "this is a new run")
+    assert (run.summary()["status"], run.summary()["steps"]) == ("completed", 30)
+    run = start(case, "--same-run", *LAUNCHERS["direct"], "mistake=starts_over")
+    expect(run, 1, "the script started over", "--start-anew")
+    assert sorted(files_below(case.folder / "out")) == before

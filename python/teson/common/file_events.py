@@ -29,6 +29,7 @@ class FileEvent:
     change: Change
     path: str  # absolute, without symbolic links among its folders
     source: str = ""  # of REPLACE, if it is known
+    appends: bool = False  # of AMEND: every write goes to the file's end
 
 
 _AUDITED = frozenset(("open", "os.mkdir", "os.rename", "os.remove"))
@@ -86,7 +87,9 @@ def _event_of_open(path: Any, flags: int) -> FileEvent | None:
         return None
     path = os.path.realpath(os.fsdecode(path))
     is_new = not flags & os.O_APPEND and not os.path.exists(path)
-    return FileEvent(Change.WRITE if is_new or flags & os.O_TRUNC else Change.AMEND, path)
+    if is_new or flags & os.O_TRUNC:
+        return FileEvent(Change.WRITE, path)
+    return FileEvent(Change.AMEND, path, appends=bool(flags & os.O_APPEND))
 
 
 def _audit(name: str, arguments: tuple[Any, ...]) -> None:

@@ -10,6 +10,6 @@ The modules share these terms:
 - The *resume check* compares the state after a restart with the state that the script saved. The
   result of that check is the *verdict*.
 - A *stage* is one call of a framework's training loop, such as `Trainer.train`.
-- A *kept* file is a backup of a file that the script has replaced or deleted (protection.py).
+- A *kept* file is a backup of a file that the script has replaced or deleted (files/protection.py).
 - A *snapshot* is an extra checkpoint that Tesón takes between the script's own (snapshots/).
 """

@@ -101,6 +101,11 @@ class Link:
         """Shows a warning on the console. The controller drops repeated texts."""
         self.send(messages.Notice(text=text))
 
+    def stop_job(self, text: str) -> None:
+        """Ends the run with this cause and remedy. The calling thread waits here to be killed."""
+        self.send(messages.MustStop(text))
+        threading.Event().wait()
+
     def guarded(self, function: Callable[..., _Result], *arguments: Any) -> _Result | None:
         """Calls a hook, and turns its exception into a warning and a result of None.
 
@@ -249,7 +254,7 @@ class Link:
     def _answer(self, message: messages.Message) -> None:
         if isinstance(message, messages.GiveVerdict):
             with self._agreement:
-                self.job.take_verdict(message.verdict)
+                self.job.take_verdict(message)
                 self._agreement.notify_all()
         elif isinstance(message, messages.MayWrite):
             self.may_write.release()

@@ -29,10 +29,26 @@ class Stuck(enum.IntEnum):
     IN_PASS = 2
 
 
+class FailureKind(str, enum.Enum):
+    """The kinds of RankFailure::Kind in failures.h that a rank or its node can tell."""
+
+    EXCEPTION = "exception"
+    OUT_OF_MEMORY = "out_of_memory"
+    GPU_ERROR = "gpu_error"
+    COLLECTIVE = "collective"
+    EXIT_CODE = "exit_code"
+    SIGNAL = "signal"
+    KILL = "kill"
+    OOM_KILL = "oom_kill"
+    CRASH = "crash"
+    ABORT = "abort"
+
+
 class SaveRecord(TypedDict):
     """The fields that Python reads of a Save in history.h."""
 
     save: int  # counts the run's saves
+    step: int
     stage: int
     paths: list[str]
     name: str
@@ -54,6 +70,7 @@ class Past(TypedDict):
     # The user has repeated the command, and it is still open whether that continues the run.
     is_repeated: bool
     was_completed: bool
+    has_resumed: bool  # Some restart or later session has resumed the run.
     inputs: dict[str, str]  # the earlier sessions' digests
     changes: list[str]  # the names of the inputs that differ
 
@@ -147,8 +164,9 @@ class Compared(NodeReport):
     is_other_work: bool
 
 
-class Unprotected(NodeReport):
-    pass
+@dataclass
+class MustStop(NodeReport):
+    text: str  # the cause and the remedy
 
 
 @dataclass
@@ -179,12 +197,12 @@ class Stacks(NodeReport):
 @dataclass
 class Failed(NodeReport):
     rank: int
+    failure_kind: FailureKind
     cause: str
     traceback: str = ""
     # teson/torchrun/failures.h explains these fields.
     is_scripts_status: bool = False
     has_script_ended: bool = False
-    is_crash: bool = False
 
 
 @dataclass
@@ -264,6 +282,7 @@ class Step(RankReport):
     rate: float | None = None
     by: str = ""  # the optimizer's class
     torchft_step: int | None = None
+    has_idle_rank: bool = False
 
 
 @dataclass
@@ -296,17 +315,18 @@ class Write(RankReport):
     """A rank's report of what it has written for a save, as described in saves.h."""
 
     step: int
-    stage: int
-    weights: int
-    optimizer: int
-    content: int
-    paths: list[str]
-    name: str
-    kept: str
-    replaces: str
-    begins: bool
     waits: bool
-    background: bool
+    stage: int = 0
+    weights: int = 0
+    optimizer: int = 0
+    content: int = 0
+    paths: list[str] = field(default_factory=list)
+    name: str = ""
+    kept: str = ""
+    replaces: str = ""
+    begins: bool = False
+    appends: bool = False
+    background: bool = False
 
 
 @dataclass
@@ -506,6 +526,8 @@ class Settle(Order):
 @dataclass
 class GiveVerdict(Order, kind="verdict"):
     verdict: Verdict
+    resumed_step: int = 0
+    base: int = 0  # the job's step minus a rank's own count of its steps
 
 
 @dataclass
@@ -556,7 +578,15 @@ class Accessed(Local):
 
 
 @dataclass
+class Appended(Local):
+    journal: str  # a file in the run folder; see files/appends.py
+    line: str
+    is_first: bool  # The journal's earlier lines no longer hold.
+
+
+@dataclass
 class Raised(Local):
+    failure_kind: FailureKind
     cause: str
     traceback: str
 
@@ -583,12 +613,17 @@ class Job(Prepare, Start):
     attempt_began_ns: int
     rank: int = 0  # the rank of the launched process from which this Python descends
     is_launched: bool = False  # This Python is the first to connect from that process.
+    # These fields are those of GiveVerdict.
+    resumed_step: int = 0
+    base: int = 0
 
-    def take_verdict(self, verdict: Verdict) -> None:
-        if verdict == Verdict.NEW_RUN:
+    def take_verdict(self, order: GiveVerdict) -> None:
+        self.resumed_step = order.resumed_step
+        self.base = order.base
+        if order.verdict == Verdict.NEW_RUN:
             self.snapshot = None
             self.past["saves"] = []
             self.past["run_began_ns"] = self.attempt_began_ns
             self.past["earlier_run"] = self.label
         self.past["is_repeated"] = False
-        self.past["verdict"] = verdict
+        self.past["verdict"] = order.verdict

@@ -34,6 +34,10 @@ SAVES = STEPS._replace(
     },
     purpose="Sees when a checkpoint begins and ends, and makes `torch.save` of one atomic.",
 )
+JOIN = STEPS._replace(
+    names={"torch.distributed.algorithms.join:Join": "_get_num_nonjoined_procs="},
+    purpose="Counts the steps that a rank without data sits out, as under DDP's `join()`.",
+)
 LOADERS = STEPS._replace(
     names={
         "torch.utils.data._utils.signal_handling": "_set_worker_signal_handlers=",

@@ -16,7 +16,9 @@ from typing import Any, Callable
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
 from teson.torchrun import collectives, frameworks, messages, patches, writers
+from teson.torchrun.files.appends import Appends
 from teson.torchrun.channel import NODE_VARIABLE
+from teson.torchrun.exceptions import classify
 from teson.torchrun.groups import adapter as torchft_adapter
 from teson.torchrun.groups.steps import GroupSteps
 from teson.torchrun.hf import trainer as hf_trainer
@@ -49,8 +51,11 @@ def attach(site_folder: str) -> None:
 
     steps = GroupSteps(link) if link.job.options["replicas"] else Steps(link)
     saves = _saves = Saves(link, steps)
+    if not link.job.options["replicas"]:  # A healed group repeats no step.
+        Appends(saves)
     adapters: dict[str, Callable[..., Any]] = {
         "torch": _adapt_torch,
+        "torch.distributed.algorithms.join": _adapt_join,
         "transformers.trainer": hf_trainer.adapt,
         **writers.ADAPTERS,
         **frameworks.ADAPTERS,
@@ -91,6 +96,16 @@ def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
                 saves.steps.passes.reset()  # A fork has removed the hook on module calls.
 
 
+def _adapt_join(saves: Saves, _: ModuleType) -> None:
+    @patches.JOIN.wrap("torch.distributed.algorithms.join:Join._get_num_nonjoined_procs")
+    def count_working_ranks(plain: Original, join: object) -> object:
+        """A rank that has run out of data calls this before each iteration of the other ranks."""
+        working = plain(join)
+        if working:
+            saves.link.guarded(saves.steps.sit_out_pass)
+        return working
+
+
 def _report(
     link: Link, kind: type[BaseException], error: BaseException, frames: TracebackType | None
 ) -> None:
@@ -99,4 +114,4 @@ def _report(
         return sys.__excepthook__(kind, error, frames)
     cause = f"{kind.__name__}: {error}".splitlines()[0][:_CAUSE_CHARACTERS_MAX]
     text = "".join(traceback.format_exception(kind, error, frames))
-    link.send(messages.Raised(cause=cause, traceback=text))
+    link.send(messages.Raised(failure_kind=classify(error), cause=cause, traceback=text))

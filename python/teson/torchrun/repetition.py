@@ -151,8 +151,11 @@ def is_other_work(link: Link, stage: int, work: Work) -> bool:
     if work.resumes_by_itself:
         differing.discard(_CHECKPOINT)
     changes = past["changes"] + sorted(differing)
+    # Not every input is seen, so a completed run is trained again, as under torchrun. But a run
+    # that was resumed may be a chain of batch jobs, whose spare job must not overwrite its result.
+    may_train_again = bool(changes) or not past["has_resumed"]
     is_other = (
-        (past["was_completed"] and bool(changes) and not work.resumes_by_itself)
+        (past["was_completed"] and may_train_again and not work.resumes_by_itself)
         # If nothing else has changed, the folder's name holds the time or the job's number.
         or (_OUTPUT in differing and len(changes) > 1)
         or (_CHECKPOINT in differing and bool(work.checkpoint))

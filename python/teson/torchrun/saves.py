@@ -29,7 +29,7 @@ from teson.torchrun import messages, sampling
 from teson.torchrun.checkpoints import unmatched_patterns
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Verdict
-from teson.torchrun.protection import Protection, is_binary, is_open
+from teson.torchrun.files.protection import Protection, is_binary, is_open
 from teson.torchrun.snapshots.rank import Snapshots
 from teson.torchrun.steps import Steps
 

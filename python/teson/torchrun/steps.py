@@ -105,6 +105,8 @@ class Steps:
         self._others: dict[Unit, Update] = {}
         self._round = Round(step=0)
         self._last_state: sampling.State | None = None
+        self._last_step: messages.Step | None = None
+        self._passes_sat_out = 0
         self._last_time: float | None = None
         self._has_optimizer = False
         self._hand_written: Any = None
@@ -169,6 +171,15 @@ class Steps:
         update = self._update
         if self._hand_written and update and self._digests(update.before) != self.state():
             self._after_update(self._hand_written)
+
+    def sit_out_pass(self) -> None:
+        """Counts a pass that only other ranks make, and a step once they have made its passes."""
+        last = self._last_step
+        self._passes_sat_out += 1
+        if last and self.passes.seen.backward_passes + self._passes_sat_out >= last.passes:
+            self.passes.reset()
+            same = replace(last, weights_before=last.weights, optimizer_before=last.optimizer)
+            self._report(replace(same, inputs=0, random=0, loss=None, has_idle_rank=True))
 
     def _on_optimizer(self, optimizer: Optimizer) -> None:
         self._has_optimizer = True
@@ -325,6 +336,8 @@ class Steps:
         fingerprint.step = self.count
         fingerprint.seconds = now - (self._last_time or self.passes.seen.began or now)
         self._last_time = now
+        self._last_step = fingerprint
+        self._passes_sat_out = 0
         self._last_state = sampling.State(fingerprint.weights, fingerprint.optimizer)
         self._link.send(fingerprint)
         self._link.send_setup()

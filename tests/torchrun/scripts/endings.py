@@ -39,6 +39,10 @@ def save(step):
 def validate(step):
     if habit == "always_raises" or (habit == "raises_at_the_end" and step == 40):
         raise KeyError("accuracy")
+    if habit == "names_cuda_at_the_end" and step == 40:
+        raise RuntimeError("Input type (CUDABFloat16Type) and weight type should be the same")
+    if habit == "is_reset_at_the_end" and step == 40:
+        raise ConnectionResetError(104, "Connection reset by peer")
     if habit == "raises_once" and dist.get_rank() == 0 and is_first_time("raised"):
         raise ConnectionError("no upload")
     if habit == "always_exits":

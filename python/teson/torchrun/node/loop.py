@@ -20,6 +20,7 @@ from teson.common.script_copy import current_script
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import NO_PATTERN
+from teson.torchrun.files import appends
 from teson.torchrun.node.activity import Rest
 from teson.torchrun.node.checker import Checker
 from teson.torchrun.node.contract import local_world_size
@@ -155,7 +156,7 @@ class Node:
         elif isinstance(order, messages.Settle):
             self._settle(order)
         elif isinstance(order, messages.GiveVerdict):
-            self._job.take_verdict(order.verdict)
+            self._job.take_verdict(order)
             for python in self._pythons:
                 python.channel.send(order)
         elif isinstance(order, messages.Poll):
@@ -289,11 +290,13 @@ class Node:
                 python.launched.on_staged(message.path)
             elif isinstance(message, messages.Created):
                 self._storage.note_created(message)
+            elif isinstance(message, messages.Appended):
+                self._storage.thread.submit(appends.record, message)
             elif isinstance(message, messages.Accessed):
                 self._storage.thread.submit(self._inputs.on_access, message)
             elif isinstance(message, messages.Raised):
                 self._may_have_exits = True
-                python.launched.on_raised(message.cause, message.traceback)
+                python.launched.on_raised(message)
             elif isinstance(message, messages.Setup) and self._ranks.get(python.rank) is python:
                 self._checker.setups[python.rank] = message
 

@@ -24,7 +24,7 @@ from teson.common.cgroups import count_oom_kills
 from teson.torchrun import messages
 from teson.torchrun.channel import NODE_VARIABLE, STACK_SIGNAL, Channel, pid_of_peer
 from teson.torchrun.link import Claim
-from teson.torchrun.messages import Stuck
+from teson.torchrun.messages import FailureKind, Stuck
 from teson.torchrun.node.activity import Activity, Doing
 from teson.torchrun.node.contract import Contract
 from teson.torchrun.node.launcher import Launcher
@@ -38,7 +38,7 @@ _DEATH_SECONDS = 120
 # After a failure, a process that outlives SIGTERM is idle if it does no work for this long.
 _IDLE_SECONDS = 5
 _IDLE_POLLS = 10  # the same time, in the controller's polls
-_CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
+_CRASHES = (signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
 RANK_MARK = "rank"
 _OUR_FRAME = re.compile("teson/(torchrun|common)/")
 
@@ -71,6 +71,18 @@ def handles(pid: int, number: int) -> bool:
         (caught,) = re.findall(r"SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_text())
         return bool(int(caught, 16) >> (number - 1) & 1)
     return False
+
+
+def _kind_of_exit(code: int) -> FailureKind:
+    """`code` is negative for a signal. A shell reports its child's signal as a code above 128."""
+    number = -code if code < 0 else code - 128
+    if number == signal.SIGABRT:
+        return FailureKind.ABORT
+    if number in _CRASHES:
+        return FailureKind.CRASH
+    if code > 0:
+        return FailureKind.EXIT_CODE
+    return FailureKind.KILL if number == signal.SIGKILL else FailureKind.SIGNAL
 
 
 class Python:
@@ -207,12 +219,12 @@ class Launched:
     def on_staged(self, path: str) -> None:
         self._staged.add(path)
 
-    def on_raised(self, cause: str, traceback: str) -> None:
-        self.errors.write(traceback.encode(), is_shown=False)
+    def on_raised(self, raised: messages.Raised) -> None:
+        self.errors.write(raised.traceback.encode(), is_shown=False)
         self._has_raised = True
         self._kill_at = min(self._kill_at, time.monotonic() + _CLEANUP_SECONDS)
         if self._signal is None:
-            self._controller.send(messages.Failed(self.rank, cause, traceback))
+            self._controller.send(messages.Failed(self.rank, **vars(raised)))
 
     def terminate(self, number: int, seconds: int) -> None:
         if self.has_succeeded():  # The process ID may have been reused by now.
@@ -287,10 +299,10 @@ class Launched:
         is_scripts_status = 0 < code < 128 and self._is_script and not is_oom
         return messages.Failed(
             rank=self.rank,
+            failure_kind=FailureKind.OOM_KILL if is_oom else _kind_of_exit(code),
             cause=cause,
             is_scripts_status=is_scripts_status,
             has_script_ended=is_scripts_status or self.has_returned,
-            is_crash=is_oom or -code in _CRASHES or code - 128 in _CRASHES,
         )
 
 

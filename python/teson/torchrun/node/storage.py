@@ -72,7 +72,8 @@ class Storage:
                 )
         except OSError as error:
             text = f"some files could not be put back from '{self._kept}': {error}"
-            self._controller.send(messages.Notice(text))
+            remedy = "Fix the storage, and copy the missing files from there"
+            self._controller.send(messages.MustStop(f"{text}. {remedy}"))
 
     def settle(self, order: messages.Settle, is_first_node: bool) -> None:
         """Removes obsolete snapshots and backups. At an attempt's end, it also restores backups."""

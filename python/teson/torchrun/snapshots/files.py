@@ -12,7 +12,7 @@ from pathlib import Path
 
 from teson.common.cgroups import memory_cgroups, sum_in
 from teson.common.replacing import write_json
-from teson.torchrun.mounts import mount_of
+from teson.torchrun.files.mounts import mount_of
 
 MEMORY = Path("/dev/shm")
 _CHUNK_BYTES = 4 << 20

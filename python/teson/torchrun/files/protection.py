@@ -9,6 +9,7 @@ script's folders, no node reads an old file, and the disk does not fill up.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import stat
@@ -22,7 +23,7 @@ from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Verdict
-from teson.torchrun.mounts import mount_of
+from teson.torchrun.files.mounts import mount_of
 from teson.torchrun.snapshots.files import remove
 
 # A rank that saves no weights may still save its random state, or its position in the data. So this
@@ -54,6 +55,16 @@ def is_open(path: str) -> bool:
 def has_aliases(file: Path) -> bool:
     """Whether an open handle or a hard link would miss a write that replaces this file."""
     return file.exists() and (file.stat().st_nlink > 1 or is_open(str(file)))
+
+
+def has_forgotten_score(written: list[int], resumed: int, steps_since: int) -> bool:
+    """Whether a restart writes a file as a script does that has forgotten its best score.
+
+    Such a script had let an occasion pass before its checkpoint of step `resumed`, and takes the
+    first occasion after the restart. `written` has the steps of the earlier writes, newest first.
+    """
+    gaps = [later - earlier for later, earlier in zip(written, written[1:]) if later > earlier]
+    return bool(gaps) and steps_since <= min(gaps) <= resumed - written[0]
 
 
 def _inherited_from(folder: Path) -> list[object]:
@@ -114,7 +125,8 @@ class Protection:
         self._checkpoints: set[str] = set()  # the paths of earlier saves
         self._checkpoint_folders: set[str] = set()
         self._lasting_bytes = 0  # the size of the replaced files that stay
-        self._removed_models: dict[Path, tuple[os.stat_result, str]] = {}  # with their labels
+        self._unloaded = KeptFiles(self._folder / f"{job.label}{_NOT_LOADED}")
+        self._removed_models: dict[Path, str] = {}  # with the labels of their backups
         # These fields describe the present save, and are reset when a later step saves.
         self._step = 0
         self._written: set[str] = set()
@@ -154,8 +166,6 @@ class Protection:
         ):
             return True
         self._other_files += 1
-        if self._other_files > _OTHER_FILES_MAX:
-            self._on_unprotected()
         return self._other_files <= _OTHER_FILES_MAX
 
     def before(self, event: FileEvent, step: int, has_exported: bool) -> None:
@@ -172,10 +182,12 @@ class Protection:
         Call it when a step or the script ends, while the save's backups still exist.
         """
         while self._removed_models:
-            file, (status, backup) = self._removed_models.popitem()
-            for label in self._labels_of_unloaded(file, status) if file.exists() else ():
+            file, label = self._removed_models.popitem()
+            backup = KeptFiles(self._folder / label)
+            if file.exists():
                 with self._tolerating_errors():
-                    KeptFiles(self._folder / label).adopt(file, KeptFiles(self._folder / backup))
+                    self._unloaded.adopt(file, backup)
+                self._warn_of_unloaded(is_kept=self._unloaded.holds(str(file)))
 
     def note_created(self, path: str, step: int) -> None:
         """Records a new path, which is removed if its save or an unchecked attempt is undone."""
@@ -208,7 +220,6 @@ class Protection:
         """Frees backups and compile caches on a nearly full disk. Later saves are in place."""
         remove([self._folder.with_name("compiled")])
         self._saves_in_place = True
-        self._on_unprotected()
         labels = [self.label(self._step), self._foreign_label()]
         labels += [each.name for each in self._folder.glob(f"*{_NOT_LOADED}")]
         if self._link.job.past["was_completed"]:
@@ -227,13 +238,7 @@ class Protection:
         except FileNotFoundError:  # Another rank was first, or the save has just been completed.
             pass
         except OSError as error:
-            self._on_unprotected()
             self._link.warn(f"replaced files cannot be kept: {error.strerror or 'no hard links'}")
-
-    def _on_unprotected(self) -> None:
-        """Tells the controller that a repeated command can no longer restore the earlier result."""
-        if self._link.job.past["is_repeated"]:
-            self._link.send(messages.Unprotected())
 
     def _is_after_failure(self) -> bool:
         is_unsure = self._link.verdict in (Verdict.PENDING, Verdict.DOUBTFUL)
@@ -264,18 +269,17 @@ class Protection:
         is_result = step or has_exported or job.past["was_completed"]
         if is_truncated and not (is_result or is_binary(file)):
             return  # This is a log or a settings file, which each start writes anew.
+        is_foreign = status.st_mtime_ns < job.past["run_began_ns"]
+        is_unloaded = not is_foreign and self._is_unloaded_model(file, status, step, has_exported)
+        if is_unloaded and file.is_relative_to(event.path):
+            self._before_unloaded(file, event.change, step)
         if self._saves_in_place or (is_truncated and has_aliases(file)):
-            return self._on_unprotected()
+            return
 
-        if status.st_mtime_ns < job.past["run_began_ns"]:
+        if is_foreign:
             labels = self._labels_of_foreign(file, status) if step or has_exported else []
         else:
             labels = self._labels_of_own(file, status, step, is_truncated and has_exported)
-            if self._is_unloaded_model(file, status, step, has_exported):
-                if event.change == Change.REMOVE:
-                    self._removed_models[file] = status, self.label(step) if step else job.label
-                elif file.is_relative_to(event.path):
-                    labels += self._labels_of_unloaded(file, status)
         if not labels:
             return
         self._bytes += status.st_size
@@ -305,22 +309,58 @@ class Protection:
         save = next((each for each in saves if any(map(file.is_relative_to, each["paths"]))), None)
         if save is None and not has_exported:
             return False
-        resumed = next((each for each in saves if self.loaded.has_any_in(each["paths"])), None)
+        resumed = self._resumed_save()
         if not step:  # The weights are those that the script has just loaded.
             return save is not None and save["complete"] and save is not resumed
         repeats_interrupted_save = save is not None and not (save["complete"] or save is resumed)
         # Before the verdict, the script repeats a stage. After a doubt, all files stay anyway.
         return self._link.verdict == Verdict.RIGHT and not repeats_interrupted_save
 
-    def _labels_of_unloaded(self, file: Path, status: os.stat_result) -> list[str]:
-        label = self._link.job.label + _NOT_LOADED
-        may_keep = self._can_keep_for_good(file, status)
-        fate = f"kept in '{self._folder / label}'" if may_keep else "lost"
+    def _resumed_save(self) -> messages.SaveRecord | None:
+        saves = self._link.job.past["saves"]
+        return next((each for each in saves if self.loaded.has_any_in(each["paths"])), None)
+
+    def _before_unloaded(self, file: Path, change: Change, step: int) -> None:
+        """Keeps weights that this restart has not loaded, or stops the job before they are lost."""
+        saves = (each for each in self._link.job.past["saves"] if each["complete"])
+        written = [each["step"] for each in saves if any(map(file.is_relative_to, each["paths"]))]
+        if change == Change.REMOVE and len(written) < 2:  # Usually it is an old checkpoint.
+            self._removed_models[file] = self.label(step) if step else self._link.job.label
+            return
+        resumed = self._resumed_save()
+        if resumed and has_forgotten_score(written, resumed["step"], step):
+            self._stop_before(
+                file, "the script had ceased to write it. Save the best score in the checkpoint"
+            )
+        try:
+            self._keep_unloaded(file, change)
+        except FileNotFoundError:  # Another rank was first.
+            return
+        except OSError as error:
+            self._stop_before(file, f"no backup can be made: {error.strerror}. Move it aside")
+        self._warn_of_unloaded(is_kept=self._unloaded.holds(str(file)))
+
+    def _keep_unloaded(self, file: Path, change: Change) -> None:
+        """Makes a copy where a hard link would not do. That costs time only once in a restart."""
+        if shutil.disk_usage(self._folder.parent).free < _ROOM_FOR_SAVE * file.lstat().st_size:
+            raise OSError(errno.ENOSPC, "the run folder's disk lacks room")
+        may_link = mount_of(file.parent).is_coherent and change != Change.WRITE
+        self._unloaded.keep(file, may_link=may_link, may_hide=self._may_leave_traces)
+
+    def _stop_before(self, file: Path, why: str) -> None:
+        if self._link.job.options["resume-check"] == "stop":
+            self._link.stop_job(
+                f"the restart was stopped before it replaced '{file}', which it has not loaded and "
+                f"which may be the best model so far: {why}, or accept the loss with "
+                "--resume-check=warn"
+            )
+
+    def _warn_of_unloaded(self, is_kept: bool) -> None:
+        fate = f"kept in '{self._unloaded.folder}'" if is_kept else "lost"
         self._link.warn(
             "this restart overwrites weights that it has not loaded. If those are the best model "
             f"so far, the script must restore its best score too. The earlier files are {fate}"
         )
-        return [label] if may_keep else []
 
     def _can_keep_for_good(self, file: Path, status: os.stat_result) -> bool:
         self._lasting_bytes += status.st_size
@@ -344,8 +384,6 @@ class Protection:
             is_copied = status.st_size <= SMALL_BYTES_MAX
             if is_copied or self._is_after_failure() or self._can_keep_unseen(file):
                 labels.append(job.label)
-            else:
-                self._on_unprotected()
         if step and self._link.verdict != Verdict.PENDING:
             if self._can_keep_unseen(file):
                 labels.append(self.label(step))

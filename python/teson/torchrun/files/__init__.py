@@ -1,0 +1,1 @@
+"""Keeps a restart, or a failure within a save, from harming the script's files."""

@@ -1,0 +1,141 @@
+"""A restart gives the result and the files of plain Python, or the job stops before the harm."""
+
+import re
+import sqlite3
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+from baselines import baseline
+from harness import HANG_SECONDS
+from interpreter import PYTHON
+from torchrunning import MATCHES, SCRIPTS, TWO, environment, expect, start
+
+from teson.torchrun.files.protection import has_forgotten_score
+
+pytestmark = pytest.mark.forks("torch")
+
+CARELESS = SCRIPTS / "careless.py"
+LINES = [str(step) for step in range(4, 41, 4)]
+
+
+@baseline
+def plain_result(case):
+    (folder := case.folder / "plain").mkdir()
+    options = {"cwd": folder, "env": environment(), "text": True, "timeout": HANG_SECONDS}
+    printed = subprocess.check_output([PYTHON, CARELESS, "none"], **options)
+    assert (folder / "results.csv").read_text().split() == LINES
+    return re.search("RESULT .*", printed)[0]
+
+
+def step_in(path):
+    import torch
+
+    return torch.load(path)[0]
+
+
+@pytest.fixture
+def other_mount():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
+
+
+@pytest.mark.slow
+def test_a_resume_on_used_data_stops_before_it_saves_unless_that_is_accepted(case):
+    run = start(case, CARELESS, "rereads", KILL=24)
+    expect(run, 1, "wrong resume: step 21 has the data of step 1.", "--resume-check=warn")
+    assert step_in(case.folder / "out/last.pt") == 20
+    run = start(case, "--resume-check=warn", CARELESS, "rereads", KILL=24)
+    expect(run, 0, "the resume differs: step 21 has the data of step 1.")
+
+
+@pytest.mark.slow
+def test_other_data_does_not_cure_the_scripts_own_error(case):
+    run = expect(start(case, CARELESS, "has_a_bad_batch"), 1, "batch 26 is damaged")
+    assert re.match("rank 0 .* exit code 1; the restart has other data", run.summary()["reason"])
+    assert step_in(case.folder / "out/last.pt") == 20
+
+
+@pytest.mark.parametrize(
+    "kill", [pytest.param(24, marks=pytest.mark.slow), pytest.param(21, marks=pytest.mark.soak)]
+)
+def test_weights_that_were_swapped_in_for_the_save_are_no_match(case, kill):
+    run = start(case, CARELESS, "saves_an_average", KILL=kill)
+    expect(run, 0, "from step 20 (the weights are only near")
+    assert [step_in(each) for each in run.folder.glob("kept/**/last.pt")] == [20]
+
+
+@pytest.mark.slow
+def test_uneven_ranks_get_true_counts(case):
+    run = expect(start(case, *TWO, CARELESS, "is_uneven", KILL=24), 0, "resumed from step 20")
+    # The kill may come before the other rank has reported its step.
+    assert run.summary()["steps"] == 40 and run.summary()["steps_lost"] in (3, 4)
+    assert "ledger" not in run.text()
+
+
+@pytest.mark.slow
+def test_a_completed_script_trains_again_on_data_that_is_not_seen(case):
+    database = sqlite3.connect(case.folder / "rows.db", isolation_level=None)
+    database.execute("create table rows (id)")
+    for rows in (20, 40):
+        database.executemany("insert into rows values (0)", [()] * 20)
+        run = expect(start(case, CARELESS, "reads_a_database"), 0)
+        assert step_in(case.folder / "out/last.pt") == rows
+    assert plain_result(case) in run.text()
+    assert [step_in(each) for each in run.folder.glob("kept/**/last.pt")] == [20]
+    assert (case.folder / "results.csv").read_text().split() == LINES[:5] + LINES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("habit", "said"), [("only_exports", "from step 0"), ("none", MATCHES)])
+def test_repeated_steps_append_their_lines_once(case, habit, said):
+    (table := case.folder / "results.csv").write_text("earlier\n")
+    run = expect(start(case, CARELESS, habit, KILL=28), 0, said, plain_result(case))
+    assert table.read_text().split() == ["earlier", *LINES]
+    (removed,) = run.folder.glob("appended/*.removed")
+    assert removed.read_text().split()[-2:] == ["24", "28"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kill", [6, 9])
+def test_a_restart_before_the_first_save_appends_its_lines_once(case, kill):
+    expect(start(case, CARELESS, "none", KILL=kill), 0, plain_result(case))
+    assert (case.folder / "results.csv").read_text().split() == LINES
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("habit", "status"), [("only_exports", 1), ("none", 0)])
+def test_the_lines_of_another_experiment_are_never_taken_back(case, habit, status):
+    expect(start(case, CARELESS, habit, KILL=26, NEIGHBOUR=1), status, "another process has")
+    assert "24\nanother experiment\n" in (case.folder / "results.csv").read_text()
+
+
+@pytest.mark.slow
+def test_a_forgotten_best_score_stops_the_job_before_the_best_model_is_lost(case, other_mount):
+    run = start(case, CARELESS, "none", BEST=20, KILL=34, OUT=other_mount)
+    expect(run, 1, "was stopped before it replaced", "best.pt")
+    assert step_in(other_mount / "best.pt") == 20
+
+
+@pytest.mark.soak
+def test_a_model_that_still_improves_is_replaced_with_a_backup(case, other_mount):
+    run = start(case, CARELESS, "none", BEST=40, KILL=34, OUT=other_mount)
+    expect(run, 0, "that it has not loaded", plain_result(case))
+    assert step_in(other_mount / "best.pt") == 40
+    assert [step_in(each) for each in run.folder.glob("kept/**/best.pt")] == [30]
+
+
+@pytest.mark.parametrize(
+    ("written", "resumed", "steps_since", "expected"),
+    [
+        ([20, 10], 30, 10, True),
+        ([20, 10], 30, 0, True),  # It validates at its start.
+        ([20, 10], 30, 20, False),  # It has let the first occasion pass, so it knows its score.
+        ([30, 20, 10], 30, 10, False),  # It exports at each save.
+        ([40, 20], 50, 10, False),  # It exports at every other save, or alternates two names.
+        ([10], 30, 10, False),
+    ],
+)
+def test_only_a_skipped_occasion_shows_a_forgotten_score(written, resumed, steps_since, expected):
+    assert has_forgotten_score(written, resumed, steps_since) == expected

@@ -20,7 +20,6 @@ PATCHED = {
     io: "open",
     os: "open remove unlink rmdir mkdir link symlink rename replace truncate",
     shutil: "rmtree",
-    tempfile: "gettempdir",
 }
 EARLIER = {"log.txt": "old\n", "out/weights": "trained"}
 
@@ -31,7 +30,7 @@ def functions():
 
 def files():
     found = (path for path in pathlib.Path().rglob("*") if path.is_file())
-    return {str(path): path.read_text() for path in found}
+    return {str(path): io.FileIO(path).read().decode() for path in found}  # not a private copy
 
 
 @pytest.fixture
@@ -49,11 +48,13 @@ def runtime(monkeypatch, tmp_path):
 def replay(runtime, monkeypatch, tmp_path):
     """Makes this process a replay for the length of a test, whose code stands for the script."""
     read_only = runtime("read_only")
-    for (module, name), function in functions().items():
-        monkeypatch.setattr(module, name, function)
-    monkeypatch.setattr(read_only, "_scratch", "")
-    read_only.install(tmp_path / "scratch")
-    return read_only
+    monkeypatch.setattr(runtime("landlock"), "version", lambda: 0)  # It would bind pytest for good.
+    monkeypatch.setattr(tempfile, "tempdir", tempfile.tempdir)
+    monkeypatch.setenv("TMPDIR", tempfile.gettempdir())
+    monkeypatch.setattr(read_only.UnsharedPaths, "writable", lambda _: {"/proc"})
+    with read_only._for_life:
+        read_only.protect_from_replay(str(tmp_path / "run"))
+        yield
 
 
 @pytest.mark.parametrize("is_main", [True, False])
@@ -89,17 +90,8 @@ def test_a_replay_changes_no_earlier_file_through_a_library(replay):
     logging.FileHandler("log.txt", "w").close()
     assert files() == EARLIER
 
-    numpy.save("array.npy", [1.0])  # It is new, and so is written.
     numpy.save("array.npy", [2.0])
-    assert numpy.load("array.npy").tolist() == [1.0]
-
-
-def test_a_function_of_once_reads_back_its_diverted_file(replay):
-    def write_and_read():
-        pathlib.Path("new.txt").write_text("new")
-        return pathlib.Path("new.txt").read_text()
-
-    assert replay.call(write_and_read) == "new"
+    assert numpy.load("array.npy").tolist() == [2.0]
     assert files() == EARLIER
 
 

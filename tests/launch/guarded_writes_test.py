@@ -100,8 +100,8 @@ def test_guarded_writes_with_kills(case, seed):
 
 def test_writes_that_reach_the_real_files_on_every_worker_are_named(case):
     needs("pyarrow")
-    (case.folder / "a.py").write_text("""import os, pyarrow.parquet as pq, pyarrow, torch, teson
-rank = int(os.environ.get("RANK", 0))
+    (case.folder / "a.py").write_text("""import ctypes, os, pyarrow.parquet, torch, teson
+rank, libc, pq = int(os.environ.get("RANK", 0)), ctypes.CDLL(None), pyarrow.parquet
 job, weight = teson.join(), torch.ones((), requires_grad=True)
 job.keep(weight=weight)
 name = "last.pt" if rank == 0 else None
@@ -112,7 +112,7 @@ for step in job.steps(range(2)):
     leader = job.once(os.getpid)
     if rank == 0:
         pq.write_table(pyarrow.table({"pid": [os.getpid()]}), "out/table.parquet")
-        os.system("echo text >out/native.txt")
+        libc.close(libc.creat(b"out/native.txt", 0o644))
         print(last := step)
 if name:
     torch.save(last, name)
@@ -158,8 +158,8 @@ for step in job.steps(range(2)):
 """)
     text = launch(case, "run", ["a.py"], replicas=3, sets=["cluster.min_replicas=3"]).text()
     writers = {each.name: len(each.read_text().split()) for each in case.folder.glob("out/*")}
-    shared = ["everywhere", "observed", "repeated"]
-    single = ["if_missing", "alone", "once", "nested", "once_0", "once_1"]
+    shared = ["everywhere"]
+    single = "observed repeated if_missing alone once nested once_0 once_1".split()
     assert writers == dict.fromkeys(shared, 3) | dict.fromkeys(single, 1), text
     assert sorted(re.findall(r"has written '.*/(\w+)' during a guarded", text)) == shared, text
 

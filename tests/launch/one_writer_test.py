@@ -208,6 +208,23 @@ def test_a_new_leader_lands_only_what_the_last_one_has_not(
     assert files() == expected and not follower.warnings
 
 
+@pytest.mark.parametrize("size", [1, 2 << 20])
+def test_a_follower_sees_the_files_from_before_the_main_process_has_changed_them(workers, size):
+    def look():
+        contents = Path("out/weights").read_text(), Path("log.txt").read_text()
+        return contents, sorted(glob.glob("**", recursive=True))
+
+    main, follower = workers
+    Path("log.txt").write_text("x" * size)
+    Path("out/weights").write_text("w" * size)
+    expected = look()
+    for change in (reads_back, appends, renames_a_folder, clears_a_folder):
+        with main.leading():
+            change("main")
+        with follower.following():
+            assert look() == expected, change
+
+
 def test_a_worker_that_catches_up_lands_nothing(workers):
     _, follower = workers
     before = files()

@@ -20,6 +20,7 @@ class Change(enum.Enum):
     MAKE_FOLDER = enum.auto()  # which may exist already
     WRITE = enum.auto()  # creates the file, or truncates it
     AMEND = enum.auto()  # appends to it, or updates a part
+    UPDATE = enum.auto()  # may change a part through native code, as a database does
     REPLACE = enum.auto()  # renames another file or folder to this name
     REMOVE = enum.auto()
 

@@ -31,7 +31,7 @@ def files_in(path: str | Path) -> Iterator[Path]:
 
 def endangered_by(event: FileEvent) -> list[Path]:
     """The files that would no longer be found under their names."""
-    if event.change in (Change.MAKE_FOLDER, Change.AMEND):
+    if event.change in (Change.MAKE_FOLDER, Change.AMEND, Change.UPDATE):
         return []
     return [*files_in(event.path), *files_in(event.source)]
 

@@ -30,21 +30,23 @@ PYTHON = Dependency(
         "sys": "_getframe _current_frames",
         "builtins": "open=",
         "io": "open=",
-        "tempfile": "gettempdir= mkdtemp= _mkstemp_inner=",
+        "tempfile": "tempdir= mkdtemp= _mkstemp_inner=",
         "os:_Environ": "__setitem__=",
         "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate= "
         "mkdir= execvp= execvpe= stat= lstat= access= readlink= listdir= scandir= chmod= utime= "
-        "chown= listxattr= getxattr= setxattr=",
+        "chown= listxattr= getxattr= setxattr= system=",
         "tarfile": "bltn_open=",
         "shutil": "rmtree=",
         "http.client:HTTPResponse": "read=",
         "subprocess": "run= call=",
+        "subprocess:Popen": "__init__= wait=",
         "importlib.machinery:SourceFileLoader": "get_code=",
         "atexit": "_run_exitfuncs",
         "threading": "_shutdown",
     },
 )
 BZ2 = PYTHON._replace(names={"bz2": "_builtin_open="})  # A Python may be built without it.
+SQLITE = PYTHON._replace(names={"sqlite3": "connect="})
 OLD_PATHLIB = "_normal_accessor"  # Python 3.11 has dropped this object.
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 PYARROW = Dependency("pyarrow", "27", {"pyarrow.parquet:ParquetWriter": "__init__="})

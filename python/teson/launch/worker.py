@@ -17,7 +17,7 @@ from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat, standby
 from .command import run_launched_scripts_here, run_on_large_stack
-from .files import appends, read_only, repeats, results
+from .files import appends, programs, read_only, repeats, results
 from .files.one_writer import writer
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
@@ -92,6 +92,22 @@ def _stand_by(worker: process.Process) -> None:
     _command.cache_clear()
 
 
+def _protect_files(worker: process.Process) -> None:
+    """Decides what becomes of the script's changes to files, before its first line runs."""
+    run_dir = worker.settings["run_dir"]
+    programs.Programs(run_dir, worker.warn)
+    if worker.replayed_step:
+        read_only.protect_from_replay(run_dir)
+        return
+    if process.CHECKED_EPOCH_STEPS:  # This comes first, since it outlasts the next protection.
+        read_only.CheckedFiles(run_dir)
+    results.current = results.Results(run_dir, not worker.is_first_try)
+    worker.is_restarting = results.current.is_repeating
+    writer.current = writer.Writer(run_dir, worker.warn, worker.count)
+    file_events.listen(undo_log.note)
+    file_events.listen(appends.current.note)
+
+
 def main() -> None:
     """Attaches to the controller, runs the script, and reports how it has ended."""
     worker = process.current = process.Process()
@@ -112,14 +128,7 @@ def main() -> None:
         notes.begin_startup()
         if not standby_settings:
             _adapt(worker)
-        if worker.replayed_step:
-            read_only.install(os.path.join(worker.settings["run_dir"], "diverted"))
-        else:
-            results.current = results.Results(worker.settings["run_dir"], not worker.is_first_try)
-            worker.is_restarting = results.current.is_repeating
-            writer.current = writer.Writer(worker.settings["run_dir"], worker.warn, worker.count)
-            file_events.listen(undo_log.note)
-            file_events.listen(appends.current.note)
+        _protect_files(worker)
         command = worker.settings["script.command"] = _command(worker)
         if process.CHECKED_EPOCH_STEPS:  # integrations/reference.py reads this file.
             Path(worker.settings["run_dir"], "settings.json").write_text(

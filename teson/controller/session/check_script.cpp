@@ -4,12 +4,16 @@
 #include <cstdint>
 #include <cstdlib>
 #include <filesystem>
+#include <functional>
+#include <set>
+#include <sstream>
 #include <string>
 #include <system_error>
 #include <utility>
 
 #include <fmt/format.h>
 
+#include "teson/base/file.h"
 #include "teson/console/output.h"
 #include "teson/data/installed_python.h"
 #include "teson/hosts/programs.h"
@@ -140,6 +144,18 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
               half, difference, folder.string());
 }
 
+// A real run must not take the check's files for its own. python/teson/launch/files/read_only.py
+// has listed them. A folder stays if anything else is in it.
+void remove_created_files(const std::filesystem::path& folder) {
+  std::istringstream list(read_file(folder / "created").value_or(""));
+  std::set<std::string, std::greater<>> paths;
+  for (std::string path; std::getline(list, path, '\0');)
+    paths.insert(path);
+  std::error_code code;
+  for (const std::string& path : paths)
+    std::filesystem::remove(path, code);
+}
+
 }  // namespace
 
 Result<ExitStatus> check_script(const job::Config& config, SessionOptions options) {
@@ -155,6 +171,7 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
   options.start_anew = false;
   options.monitor = {};
   const auto compared = compare_runs(config, options, folder);
+  remove_created_files(folder);
   if (!compared && compared.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
   TESON_TRY_VOID(compared);
   std::filesystem::remove_all(folder, code);

@@ -1,8 +1,8 @@
 """Intercepts Python's functions that open, remove and rename files.
 
-A replay (read_only.py), repeated code (repeats.py), a guarded block (one_writer/) and a trial
-(open_logs.py) each decide what becomes of such a call. Interceptions may nest, and the innermost
-wrapper sees a call first. Code that only needs to observe changes uses common/file_events.py.
+Repeated code (repeats.py), a guarded block (one_writer/) and a trial (open_logs.py) each decide
+what becomes of such a call. Interceptions may nest, and the innermost wrapper sees a call first.
+Code that only needs to observe changes uses common/file_events.py.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def intercepting(
 
     `on_open` wraps `open`, and `on_change` the functions that remove, link or rename. `in_os` has
     wrappers for further functions of `os`, by name."""
-    wrappers = {"builtins:open": on_open, "io:open": on_open}
+    wrappers = {"builtins:open": on_open, "io:open": on_open, "tarfile:bltn_open": on_open}
     if on_change:
         wrappers |= dict.fromkeys(_CHANGES.split(), on_change)
     wrappers |= {f"os:{name}": wrapper for name, wrapper in in_os.items()}

@@ -7,10 +7,13 @@ private while the file is spared, and shared with the file afterwards.
 from __future__ import annotations
 
 import ctypes
+import io
 import mmap
 import os
 import weakref
 from typing import Any, Callable
+
+from teson.common.file_events import muted
 
 _MAP_FIXED = 0x10  # Python's `mmap` module lacks this constant.
 detached = weakref.WeakValueDictionary[int, Any]()  # the arrays of spared files, by id
@@ -30,9 +33,12 @@ def remap(array: Any, sharing: int) -> None:
     # NumPy begins its mapping at the page boundary before the array.
     lead = array.offset % mmap.ALLOCATIONGRANULARITY
     end = array.offset + array.nbytes
-    with open(os.open(array.filename, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as file:
-        if os.path.getsize(array.filename) < end:  # A later stage has made the file smaller.
+    # A later stage may have made the file smaller, or removed it.
+    if not os.path.exists(array.filename) or os.path.getsize(array.filename) < end:
+        with muted(), io.FileIO(array.filename, "a") as file:
             file.truncate(end)
+    # Nothing diverts `FileIO`, which must reach the real file.
+    with io.FileIO(array.filename, "r+" if sharing == mmap.MAP_SHARED else "r") as file:
         result = ctypes.CDLL(None).mmap(
             ctypes.c_void_p(array.ctypes.data - lead),
             ctypes.c_size_t(len(array.base)),

@@ -24,21 +24,20 @@ PathRule = Callable[[str], bool]  # selects files by their path
 _SAMPLES = 16
 _SAMPLE_BYTES = 16 << 10
 _copies: dict[str, str] = {}  # the copies' paths, by the real file's path
-_rules: list[PathRule] = []
+_rules: dict[PathRule, str | None] = {}  # each rule, with the folder for its copies
 
 
 @contextmanager
-def keeping(is_rewritten: PathRule) -> Iterator[None]:
+def keeping(is_rewritten: PathRule, folder: str | None = None) -> Iterator[None]:
     """Allows copies of the files that `is_rewritten` selects, and deletes the copies at the end."""
-    _rules.append(is_rewritten)
+    _rules[is_rewritten] = folder
     try:
         yield
     finally:
-        _rules.remove(is_rewritten)
+        del _rules[is_rewritten]
         with muted():
-            while _copies:
-                _, copy = _copies.popitem()
-                shutil.rmtree(os.path.dirname(copy), ignore_errors=True)
+            for path in [each for each in _copies if not any(rule(each) for rule in _rules)]:
+                shutil.rmtree(os.path.dirname(_copies.pop(path)), ignore_errors=True)
 
 
 def find(file: object) -> str | None:
@@ -48,6 +47,11 @@ def find(file: object) -> str | None:
     copy = _copies.get(os.path.realpath(file))
     # A loader's forked worker outlives the copies.
     return copy if copy and os.path.exists(copy) else None
+
+
+def is_kept_for_good(path: str) -> bool:
+    """Whether a check or a replay spares this file, and so for as long as the process lives."""
+    return any(folder and rule(path) for rule, folder in _rules.items())
 
 
 def checksum(path: str) -> int | None:
@@ -67,6 +71,8 @@ def checksum(path: str) -> int | None:
 def publish(saved: dict[str, int | None]) -> None:
     """Overwrites each real file with its copy, if only the copy has the `saved` checksum."""
     for path, copy in _copies.items():
+        if is_kept_for_good(path):
+            continue
         if saved.get(path) and checksum(path) != saved[path] == checksum(copy):
             # Other workers may be writing the same bytes, or have the file mapped.
             with open(copy, "rb") as source, io.BufferedWriter(io.FileIO(path, "r+")) as target:
@@ -77,16 +83,29 @@ def publish(saved: dict[str, int | None]) -> None:
 @muted()
 def make(file: FilePath) -> str | None:
     """Returns where to write a new version of this spared file, or None if it needs no copy."""
-    path = os.path.realpath(file)
-    if path not in _copies and any(rule(path) for rule in _rules):
-        _copies[path] = os.path.join(tempfile.mkdtemp(prefix="teson-"), os.path.basename(path))
+    path = os.path.realpath(os.fsdecode(file))
+    for rule, folder in _rules.items():
+        if path not in _copies and rule(path):
+            own = tempfile.mkdtemp(prefix="teson-", dir=folder)
+            _copies[path] = os.path.join(own, os.path.basename(path))
     return _copies.get(path)
+
+
+@muted()
+def make_full(file: FilePath) -> str:
+    """Returns a copy with the file's present contents. A rule must select the file."""
+    copy = make(file)
+    assert copy
+    if os.path.isfile(file) and not os.path.exists(copy):
+        shutil.copyfile(file, copy)
+    return copy
 
 
 @muted()
 def open_descriptor(file: FilePath, flags: int) -> int:
     """Opens the copy, or else a nameless file, since /dev/null cannot be synced or mapped."""
-    copy = make(file) if flags & os.O_TRUNC else find(file)
+    is_new = flags & os.O_TRUNC or (flags & os.O_CREAT and not os.path.exists(file))
+    copy = make(file) if is_new else find(file)
     if copy:
         return os.open(copy, flags, 0o600)
     with tempfile.TemporaryFile() as nameless:

@@ -1,10 +1,14 @@
 """Keeps code that a worker runs again from changing the files of the code's first run.
 
-Such code is a guarded block that the other workers repeat before the training, and all code that a
-restarted worker runs on its way to the saved step. The files that this code must not change are
-*spared*: writes are diverted, and removals and renames are skipped. Undoing the changes later would
-not be enough, since other workers are using the files meanwhile. New files are written, since they
-set the worker up. For later guarded blocks, see one_writer/.
+The files that such code must not change are *spared*: writes are diverted, and removals and renames
+are skipped. Undoing the changes later would not be enough, since other workers are using the files
+meanwhile. A rule says which files are spared:
+
+- A restarted worker on its way to the saved step spares the run's results (results.py).
+- A worker that repeats a guarded block before the training spares the files that exist.
+- A check spares the files from before it, and a replay all files (read_only.py).
+
+In later guarded blocks, a worker must see its own changes instead: see one_writer/.
 """
 
 from __future__ import annotations
@@ -27,22 +31,23 @@ from .private_copies import PathRule
 # This dict has the path of each open file that may outlive the block that opened the file.
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
 _rules: list[PathRule] = []
+_WRITING = os.O_WRONLY | os.O_RDWR
 
 
 def is_spared(file: object) -> bool:
     """Whether the running code must leave this file or folder as it is."""
-    if not isinstance(file, (str, os.PathLike)):
+    if not _rules or not isinstance(file, (str, bytes, os.PathLike)):
         return False
-    return any(rule(os.path.realpath(file)) for rule in _rules)
+    return any(rule(os.path.realpath(os.fsdecode(file))) for rule in _rules)
 
 
 @contextmanager
-def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
+def sparing(rule: PathRule, is_guarded: bool, is_final: bool = False) -> Iterator[None]:
     """Spares the paths for which `rule` is true, for the length of a block.
 
     A spared file that the block leaves open appends to the real file afterwards. If the block
     `is_guarded`, all files that it opens for writing do so, since any worker may become the main
-    process."""
+    process. A block that `is_final` lasts as long as the process."""
 
     def open_file(
         original: Original,
@@ -54,6 +59,8 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
         if isinstance(file, int) or keywords.get("opener"):
             return original(file, mode, *others, **keywords)
         if not set(mode) & set("wax"):
+            if is_final and "+" in mode and is_spared(file):
+                private_copies.make_full(file)
             # A file that is opened for an update stays spared.
             with muted() if "+" in mode and is_spared(file) else nullcontext():
                 return original(private_copies.find(file) or file, mode, *others, **keywords)
@@ -65,11 +72,23 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
         with muted() if is_diverted else nullcontext():
             stream = original(file, mode, *others, **keywords)
         if is_diverted or is_guarded:
-            # In a replay, the stream's name is a copy in the scratch folder, and not `file`.
             share(stream, os.path.abspath(stream.name))
         if is_diverted and "w" in mode and not is_guarded:
             open_logs.reopened.add(stream)
         return stream
+
+    def open_descriptor(
+        original: Original, path: FilePath, flags: int, *others: object, **keywords: object
+    ) -> object:
+        changes = flags & (_WRITING if is_final else os.O_TRUNC)
+        if not changes or keywords.get("dir_fd") or not is_spared(path) or os.path.isdir(path):
+            return original(path, flags, *others, **keywords)
+        if is_final and not flags & (os.O_TRUNC | os.O_APPEND):
+            private_copies.make_full(path)
+        descriptor = private_copies.open_descriptor(path, flags & ~os.O_EXCL)
+        if not is_final:
+            stack.callback(_attach, descriptor, os.dup(descriptor), os.path.abspath(path))
+        return descriptor
 
     def change(original: Original, *arguments: Any, **keywords: object) -> None:
         is_link = original.__name__ in ("link", "symlink")  # A link leaves its source alone.
@@ -84,14 +103,25 @@ def sparing(rule: PathRule, is_guarded: bool) -> Iterator[None]:
                 os.remove(arguments[0])  # The temporary source goes, unless it is spared too.
 
     with ExitStack() as stack:
-        redirect_shared(rule)
         # Callbacks run in reverse, so the next two callbacks see only the enclosing blocks' rules.
         stack.callback(redirect_shared, is_spared)
         stack.callback(mappings.attach, is_spared)
         _rules.append(rule)
         stack.callback(_rules.remove, rule)
-        stack.enter_context(intercepting(open_file, change, mkdir=change))
+        redirect_shared(is_spared)
+        in_os = {"open": open_descriptor, "mkdir": change, "truncate": change}
+        stack.enter_context(intercepting(open_file, change, **in_os))
         yield
+
+
+def _attach(descriptor: int, duplicate: int, path: str) -> None:
+    """Lets a diverted descriptor append to the real file, unless the script has closed it."""
+    with suppress(OSError):
+        if os.path.sameopenfile(descriptor, duplicate):
+            real = os.open(path, os.O_RDWR | os.O_APPEND)
+            os.dup2(real, descriptor, inheritable=False)
+            os.close(real)
+    os.close(duplicate)
 
 
 def _copy_privately(source: FilePath, target: FilePath) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from teson.common import file_events
 
-from . import private_copies
+from . import landlock, private_copies, programs
 from .repeats import sparing
+from .unshared import is_own_entry
 
 _REWRITTEN = "rewritten:"  # This prefix marks a rewritten file's path in the list.
 _CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first files touched.
+_ADDITIONS = file_events.Change.AMEND, file_events.Change.UPDATE
 
 
 class Results:
@@ -36,6 +39,9 @@ class Results:
         if self.is_repeating:
             self._protection.enter_context(private_copies.keeping(self._is_rewritten))
             self._protection.enter_context(sparing(self._has_results, is_guarded=False))
+            # A program may still add files, since it may have to set a new host up.
+            confinement = programs.Confinement(self._beside_results, landlock.Access.ADD)
+            self._protection.enter_context(programs.confined(confinement))
         file_events.listen(self._note)
 
     def checksums(self) -> dict[str, int | None]:
@@ -55,9 +61,9 @@ class Results:
 
     def _note(self, event: file_events.FileEvent) -> None:
         """Lists a file when it is first changed, and again when it is first overwritten."""
-        if self._run_dir in Path(event.path).parents:
+        if is_own_entry(event.path, str(self._run_dir)):
             return
-        loses_data = event.change != file_events.Change.AMEND and os.path.isfile(event.path)
+        loses_data = event.change not in _ADDITIONS and os.path.isfile(event.path)
         # Another worker's version of the same write does not count.
         is_second = event.path in self._touched and event.path not in self._rewritten
         self._touched[event.path] = None
@@ -84,6 +90,19 @@ class Results:
         self._touched[path] = None
         entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
         return self._list.exists() and entry in self._list.read_bytes()
+
+    def _beside_results(self) -> Iterator[str]:
+        """Yields the largest folders, and the files, that neither are nor hold results."""
+        entries = os.fsdecode(self._list.read_bytes() if self._list.exists() else b"").split("\0")
+        results = {Path(each) for each in entries if each.startswith("/")}
+        ancestors = {folder for each in results for folder in each.parents}
+        if not ancestors:
+            yield "/"
+        for folder in ancestors:
+            if results.isdisjoint([folder, *folder.parents]):
+                with suppress(OSError):
+                    others = set(folder.iterdir()) - ancestors - results
+                    yield from (str(each) for each in others if not each.is_symlink())
 
     def _has_results(self, path: str) -> bool:
         """Whether `path` is a result, contains a result, or lies in a folder that is a result."""

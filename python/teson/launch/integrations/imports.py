@@ -13,24 +13,34 @@ from teson.launch.state.secrets import note_response
 _SAVING = "transformers.pretrained.save_on_leader"
 
 
+def adapter(name: str, *arguments: object) -> Callable[[Any], None]:
+    """Returns a hook that imports and calls `name`, a "module.function" of this package."""
+    module, _, function = f"{__package__}.{name}".rpartition(".")
+    return lambda _: getattr(importlib.import_module(module), function)(*arguments)
+
+
+def adapt_writers(is_sharded: bool) -> None:
+    """Adapts the libraries that write files without Python's `open`."""
+    hooks = {
+        "numpy": adapter("numpy.adapt"),
+        "pyarrow.parquet": adapter("parquet.adapt"),
+        "safetensors.torch": adapter("safetensors.adapt", is_sharded),
+        "sqlite3": adapter("sqlite.adapt"),
+    }
+    AfterImport(hooks)
+
+
 def adapt_libraries(seed: int, is_sharded: bool) -> None:
     """Installs all integrations. A script that sets no seed gets `seed` on all workers."""
-
-    def adapter(name: str, *arguments: object) -> Callable[[Any], None]:
-        """Returns a hook that imports and calls `name`, a "module.function" of this package."""
-        module, _, function = f"{__package__}.{name}".rpartition(".")
-        return lambda _: getattr(importlib.import_module(module), function)(*arguments)
-
     random.seed(seed)
+    adapt_writers(is_sharded)
     PYTHON.wrap("http.client:HTTPResponse.read")(note_response)
     hooks = {
         "httpx": lambda _: HTTPX.wrap("httpx:Response.read")(note_response),
         "httpx2": lambda _: HTTPX2.wrap("httpx2:Response.read")(note_response),
         # urllib3 decompresses responses and joins chunks for requests and botocore.
         "urllib3": lambda _: URLLIB3.wrap("urllib3.response:HTTPResponse._decode")(note_response),
-        "numpy": adapter("numpy.adapt"),
         "numpy.random": lambda module: module.seed(seed & 0xFFFFFFFF),
-        "pyarrow.parquet": adapter("parquet.adapt"),
         "torch": adapter("torch.adapt", seed, is_sharded),
         "torch._dynamo": adapter("dynamo.adapt", is_sharded),
         "transformers.trainer": adapter("transformers.subclassing.adapt"),
@@ -46,7 +56,6 @@ def adapt_libraries(seed: int, is_sharded: bool) -> None:
         "accelerate.accelerator": adapter("accelerate.adapt"),
         "yaml.representer": adapter("ranks.adapt_yaml"),
         "peft.peft_model": adapter(_SAVING, PEFT, "peft.peft_model:PeftModel"),
-        "safetensors.torch": adapter("safetensors.adapt", is_sharded),
         # StatefulDataLoader calls neither of DataLoader's patched methods.
         "torchdata.stateful_dataloader": adapter(
             "torch.journal_loaders", TORCHDATA, "torchdata.stateful_dataloader:StatefulDataLoader"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import os
 from typing import Any
 
 from teson.common.file_events import muted
@@ -21,6 +22,12 @@ def adapt() -> None:
     ) -> object:
         if writer.current and writer.current.diverts(filename):
             return _map_on_follower(writer.current, original, cls, filename, *others, **keywords)
+        if _is_update(others, keywords) and _is_spared_for_good(filename):
+            # The file may be huge, so it gets a private mapping and no copy.
+            if len(others) > 1:
+                others = others[0], "c", *others[2:]
+            else:
+                keywords["mode"] = "c"
         array = original(cls, filename, *others, **keywords)
         if "+" in array.mode and is_spared(array.filename):
             mappings.detached[id(array)] = array
@@ -31,12 +38,20 @@ def adapt() -> None:
         return array
 
 
+def _is_update(others: tuple[object, ...], keywords: dict[str, object]) -> bool:
+    mode = others[1] if len(others) > 1 else keywords.get("mode", "r+")
+    return mode in ("r+", "readwrite")
+
+
+def _is_spared_for_good(file: Any) -> bool:
+    return is_spared(file) and private_copies.is_kept_for_good(os.path.realpath(file))
+
+
 def _map_on_follower(
     role: writer.Writer, original: Original, cls: type, filename: Any, *others: Any, **keywords: Any
 ) -> object:
     """Maps a private file. A real file may be huge, so it gets a private mapping and no copy."""
-    mode = others[1] if len(others) > 1 else keywords.get("mode", "r+")
-    if mode in ("r+", "readwrite") and role.file_to_read(filename) is filename:
+    if _is_update(others, keywords) and role.file_to_read(filename) is filename:
         with muted():
             array = original(cls, filename, *others, **keywords)
             mappings.remap(array, mmap.MAP_PRIVATE)

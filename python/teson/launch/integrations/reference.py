@@ -21,10 +21,13 @@ import torch
 from teson.common.imports import AfterImport
 from teson.launch import current
 from teson.launch.compat import TRAINER, Original
+from teson.launch.files import programs, read_only
 from teson.launch.runtime import gpu_choice, randomness
 from teson.launch.state.values import digest
 from teson.launch.step.gradients.flat import norm_of_gradients
 
+from .imports import adapt_writers
+from .torch import adapt_saving
 from .transformers import batch, check, data, trackers
 
 if TYPE_CHECKING:
@@ -87,6 +90,11 @@ def prepare(folder: Path) -> Any:
     `folder` holds the check's run on one worker."""
     settings = json.loads((folder / "settings.json").read_text())
     comparison = _Comparison(folder)
+
+    programs.Programs(str(folder), print)
+    read_only.CheckedFiles(str(folder))
+    adapt_writers(is_sharded=False)
+    adapt_saving()
 
     # A Trainer would use all GPUs that it sees.
     gpu_choice.show_first_gpu(settings["train.device"])

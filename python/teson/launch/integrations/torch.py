@@ -18,7 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency, Original
-from teson.launch.files.read_only import path_to_read, write_natively
+from teson.launch.files.native_writes import path_to_read, write_natively
 from teson.launch.main_process.guards import plain
 from teson.launch.runtime import process
 from teson.launch.state.values import tensor_bytes
@@ -49,11 +49,15 @@ def adapt(seed: int, is_sharded: bool) -> None:
         lambda assign, weight, value: weight is value or assign(weight, value)
     )
     journal_loaders(TORCH, "torch.utils.data:DataLoader")
-    TORCH.wrap("torch:save")(_save)
-    TORCH.wrap("torch:load")(_load)
+    adapt_saving()
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
+
+
+def adapt_saving() -> None:
+    TORCH.wrap("torch:save")(_save)
+    TORCH.wrap("torch:load")(_load)
 
 
 def _save(original: Original, obj: object, f: Any, *others: object, **keywords: object) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
+from teson.common.file_events import holds_data
 from teson.launch.files.one_writer import writer
 from teson.launch.files.one_writer.diversion import Timing
 from teson.launch.files.repeats import sparing
@@ -30,9 +31,10 @@ def repeated(runner: StepRunner | None, is_main: bool, others_wait: bool) -> Ite
     """Surrounds a block that the other workers repeat."""
     own = _writer_for(runner) if runner else None
     if not (runner and own):
-        existed = functools.cache(lambda path: not is_main and os.path.exists(path))
-        with sparing(existed, is_guarded=True):
-            yield
+        existed = functools.cache(lambda x: not is_main and holds_data(x) and os.path.exists(x))
+        with writer.current.confining() if writer.current and not is_main else nullcontext():
+            with sparing(existed, is_guarded=True):
+                yield
     elif is_main:
         with sparing(lambda _: False, is_guarded=True):
             with own.leading(_timing(runner, others_wait), is_repeated=True):

@@ -19,7 +19,6 @@ from teson.launch import NamedObjects, Refusal, Unsupported, compat
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
-from teson.launch.files import read_only
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.state.attributes import unkept_attributes
@@ -321,8 +320,6 @@ class StepRunner:
 
     def once(self, function: Callable[[], T]) -> T:
         """Calls `function` on the leader, and returns its value on all workers."""
-        if self.workers.replayed_step:
-            function = partial(read_only.call, function)
         return self.run_round(RoundKind.once, lambda _: function(), [None])[0]
 
     def from_leader(self, value: T, name: str = "") -> T:

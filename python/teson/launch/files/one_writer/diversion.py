@@ -11,15 +11,16 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import Any, Callable
 
 from teson.common.file_events import holds_data, is_muted, muted
 from teson.launch.compat import BZ2, Original
 
 from .. import repeats
 from ..interception import patching
+from ..unshared import UnsharedPaths
+from .earlier import EarlierFiles
 from .overlay import Overlay
-from .unshared import UnsharedPaths
 
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _FOLDER_WAIT_SECONDS_MAX = 2.0
@@ -40,8 +41,8 @@ class Diversion:
 
     Each wrapper gets the original function first, and keeps the original's parameter names."""
 
-    def __init__(self, unshared: UnsharedPaths) -> None:
-        self.overlay = Overlay()
+    def __init__(self, unshared: UnsharedPaths, earlier: EarlierFiles) -> None:
+        self.overlay = Overlay(earlier)
         self.is_on = False
         self.timing = Timing.TOGETHER
         self._unshared = unshared
@@ -101,7 +102,32 @@ class Diversion:
         if has_descriptor or keywords.get("opener") or not self.is_active:
             return original(*arguments, **keywords)
         with muted():
-            return wrapper(original, *arguments, **keywords)
+            self.refresh()
+            call = partial(wrapper, original, *arguments, **keywords)
+            return self._read(call) if self._only_reads(wrapper, arguments, keywords) else call()
+
+    def refresh(self) -> bool:
+        """Learns of the main process's changes. Returns whether there are new ones."""
+        return self.timing == Timing.TOGETHER and self.overlay.earlier.refresh()
+
+    def _only_reads(self, wrapper: Original, arguments: Any, keywords: Any) -> bool:
+        if wrapper == self._open:
+            mode = arguments[1] if len(arguments) > 1 else keywords.get("mode", "r")
+            is_descriptor = bool(arguments) and isinstance(arguments[0], int)
+            return not is_descriptor and not set(mode) & set("wax+")
+        return getattr(wrapper, "func", wrapper) in (self._inspect, self._list, self._scan)
+
+    def _read(self, call: Callable[[], object]) -> object:
+        """Repeats a call during which the main process may have changed the file."""
+        while True:
+            try:
+                result = call()
+            except OSError:
+                if not self.refresh():
+                    raise
+            else:
+                if not self.refresh():
+                    return result
 
     def shared_path(self, file: object, follows_link: bool = True) -> str | None:
         """Returns the overlay's path for a call's argument, or None if the call is not diverted."""
@@ -118,7 +144,7 @@ class Diversion:
         return None if path in self._unshared or repeats.is_spared(path) else path
 
     def _path_to_read(self, file: object, follows_link: bool = True) -> str | None:
-        return None if self.overlay.is_empty else self.shared_path(file, follows_link)
+        return None if self.overlay.is_transparent else self.shared_path(file, follows_link)
 
     def file_to_read(self, file: Any) -> Any:
         """Returns the follower's version of a file, or else `file` itself."""

@@ -12,6 +12,8 @@ from pathlib import Path
 
 from teson.common.kept_files import files_in
 
+from .earlier import EarlierFiles, Version
+
 # A copy that was too large to keep has these contents instead, which survive renames and copies.
 OMITTED = b"teson: this file was too large for a private copy\n"
 
@@ -31,18 +33,25 @@ def is_omitted(file: str) -> bool:
 class Overlay:
     """Holds written files in a temporary folder, and remembers what was removed or renamed.
 
-    The main process makes the same changes to the real files, earlier, later or meanwhile. So no
-    change fails because its result is there already, or because its source has gone.
+    The main process makes the same changes to the real files, earlier, later or meanwhile. The
+    lower layer is therefore made of the `earlier` versions, where there are any. Since they miss
+    what native code does, no change fails because its result is there, or its source has gone.
 
     All paths come from `resolve`. The caller must keep this class's own calls from being
     diverted."""
 
-    def __init__(self) -> None:
+    def __init__(self, earlier: EarlierFiles) -> None:
+        self.earlier = earlier
         self.is_empty = True
         self._removed: set[str] = set()  # These paths hide real files, and real folders' contents.
         self._sources: dict[str, str] = {}  # the real paths that were renamed, by their new path
         # A log may be long, so it is not copied. These files have what was appended, by real path.
         self._tails: dict[str, str] = {}
+
+    @property
+    def is_transparent(self) -> bool:
+        """Whether all real files show through."""
+        return self.is_empty and not self.earlier.versions
 
     @functools.cached_property
     def _folder(self) -> str:
@@ -65,7 +74,7 @@ class Overlay:
 
     def locate(self, path: str) -> str:
         """Returns where the follower's version of `path` is, or would be if it existed."""
-        if self.is_empty:
+        if self.is_transparent:
             return path
         copy = self._copy_of(path)
         if os.path.isfile(copy) or os.path.islink(copy):
@@ -82,19 +91,42 @@ class Overlay:
                 return None
             if each in self._sources:
                 before = self._sources[each] + path.removeprefix(each)
-                return path if os.path.lexists(path) else before
-        return path
+                return (
+                    self._earlier(before) if os.path.lexists(before) else self._moved(before, path)
+                )
+        return self._earlier(path)
+
+    def _moved(self, source: str, target: str) -> str:
+        """Returns where a file is that the main process has renamed too."""
+        copy = self.earlier.copy_of(source)
+        return copy if os.path.lexists(copy) else target
+
+    def _earlier(self, path: str) -> str | None:
+        """Returns where the version from before the main process's changes is, if there was one."""
+        versions = self.earlier.versions
+        if not versions:
+            return path
+        if any(versions.get(each) == Version(None) for each in lineage(path)):
+            return None
+        copy = self.earlier.copy_of(path)
+        is_kept = versions[path].is_kept if path in versions else not os.path.lexists(path)
+        return copy if is_kept and os.path.lexists(copy) else path
 
     def has_changed(self, folder: str) -> bool:
         """Whether the folder's entries may differ from the real ones."""
-        if self.is_empty:
+        if self.is_transparent:
             return False
+        if any(os.path.dirname(each) == folder for each in self.earlier.versions):
+            return True
+        if os.path.isdir(self.earlier.copy_of(folder)):
+            return True
         return self.locate(folder) != folder or os.path.isdir(self._copy_of(folder))
 
     def names_in(self, folder: str) -> list[str]:
         names = set(os.listdir(self.locate(folder)))
-        with suppress(FileNotFoundError):
-            names.update(os.listdir(self._copy_of(folder)))
+        for layer in (self._copy_of(folder), self.earlier.copy_of(folder)):
+            with suppress(FileNotFoundError):
+                names.update(os.listdir(layer))
         names.update(os.path.basename(p) for p in self._sources if os.path.dirname(p) == folder)
         return [name for name in names if os.path.lexists(self.locate(os.path.join(folder, name)))]
 
@@ -109,13 +141,24 @@ class Overlay:
         return not self.is_empty and self.locate(path) == self._copy_of(path)
 
     def file_to_read(self, path: str) -> str:
-        if not (missing := self._missing_tail(path)):
-            return self.locate(path)
-        joined = f"{self._tails[path]}.joined"
-        shutil.copyfile(self.locate(path), joined)
-        with open(joined, "ab") as file:
-            file.write(missing)
+        """Returns a file with the follower's appends, and without those of the main process."""
+        found = self.locate(path)
+        size = self._size_before(path) if found == path else None
+        if path not in self._tails and size is None:
+            return found
+        joined = os.path.join(self._folder, os.urandom(8).hex())
+        with open(joined, "wb") as file:
+            with suppress(FileNotFoundError), open(found, "rb") as base:
+                shutil.copyfileobj(base, file)
+            file.seek(file.truncate(size))
+            if path in self._tails:
+                file.write(Path(self._tails[path]).read_bytes())
         return joined
+
+    def _size_before(self, path: str) -> int | None:
+        """Returns the size to which a real file that has only grown must be cut back."""
+        version = self.earlier.versions.get(path)
+        return version.size if version and version.is_amended else None
 
     def file_to_append_to(self, path: str) -> str:
         if self.is_private(path) or not os.path.isfile(self.locate(path)):
@@ -130,17 +173,6 @@ class Overlay:
             with suppress(FileNotFoundError):
                 shutil.copyfile(source, copy)
         return copy
-
-    def _missing_tail(self, path: str) -> bytes:
-        """Returns what the follower has appended, unless the main process has appended it too."""
-        if path not in self._tails:
-            return b""
-        with suppress(FileNotFoundError), open(self.locate(path), "rb") as file:
-            tail = Path(self._tails[path]).read_bytes()
-            file.seek(max(file.seek(0, os.SEEK_END) - len(tail), 0))
-            if file.read(len(tail)) != tail:
-                return tail
-        return b""
 
     def remove(self, path: str) -> None:
         """Removes a file, or a folder with its contents."""
@@ -188,10 +220,13 @@ class Overlay:
             finally:
                 unfinished.unlink(missing_ok=True)
             landed.append(real)
-        for path in self._tails:
-            if missing := self._missing_tail(path):
-                with open(path, "ab") as file:
-                    file.write(missing)
+        for path, tail in self._tails.items():
+            with open(path, "ab") as file:
+                # The main process may have appended all, a part or nothing.
+                version = self.earlier.versions.get(path)
+                if version and (version.is_amended or version.size is None):
+                    file.truncate(version.size or 0)
+                file.write(Path(tail).read_bytes())
         return landed
 
     def private_folders(self) -> list[str]:

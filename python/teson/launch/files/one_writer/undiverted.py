@@ -22,7 +22,7 @@ from teson.common.kept_files import files_in
 from teson.launch.runtime import notes
 from teson.launch.runtime.call_site import is_scripts_call
 
-from .unshared import UnsharedPaths
+from ..unshared import UnsharedPaths
 
 _IN_CLOSE_WRITE = 0x8
 _EVENT = struct.Struct("iIII")  # struct inotify_event: the watch, mask, cookie and name's length

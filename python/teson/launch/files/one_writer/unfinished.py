@@ -24,14 +24,16 @@ class UnfinishedWrites:
         self._running: set[KeptFiles] = set()
 
     @muted()
-    def begin(self, path: str, is_truncated: bool) -> KeptFiles:
-        """Call this before `path` is created or truncated, and pass the result to `end`."""
+    def begin(self, path: str, keeps: bool) -> KeptFiles:
+        """Call this before `path` is created or truncated, and pass the result to `end`.
+
+        With `keeps`, which needs `can_keep`, the file's present version can be restored."""
         note = KeptFiles(self._folder / os.urandom(8).hex())
         self._running.add(note)
         with suppress(OSError):  # The script's write must not fail for want of a note.
             if not os.path.lexists(path):
                 note.note_created(path)
-            elif is_truncated and _can_keep(path):
+            elif keeps:
                 note.keep(Path(path), is_truncated=True, may_hide=False, may_copy=False)
         return note
 
@@ -70,8 +72,10 @@ class UnfinishedWrites:
         return [path for note in notes for path in note.restore(aside)]
 
 
-def _can_keep(path: str) -> bool:
+def can_keep(path: str) -> bool:
     """Keeping a large file gives its name to a new file, and needs room for both."""
+    if not os.path.isfile(path):
+        return False
     status = os.stat(path)
-    is_plain = os.path.isfile(path) and status.st_nlink == 1 and status.st_uid == os.geteuid()
+    is_plain = status.st_nlink == 1 and status.st_uid == os.geteuid()
     return is_plain and shutil.disk_usage(path).free > 2 * status.st_size

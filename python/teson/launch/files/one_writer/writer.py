@@ -13,24 +13,26 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Callable
 
 from teson.common import file_events
 from teson.common.file_events import is_muted, muted
+from teson.common.kept_files import KeptFiles
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
 
-from .. import mappings, repeats
+from .. import mappings, programs, repeats
 from ..interception import intercepting
+from ..unshared import UnsharedPaths
 from .diversion import Diversion, Timing
+from .earlier import EarlierFiles
 from .overlay import OMITTED, Overlay, is_omitted, lineage
 from .undiverted import UndivertedWrites
-from .unfinished import UnfinishedWrites
+from .unfinished import UnfinishedWrites, can_keep
 from .unguarded import UnguardedWrites
-from .unshared import UnsharedPaths
 
 # Eight followers then fill at most a quarter of the temporary folder with one file each.
 _FREE_SPACE_SHARE_MAX = 1 / 32
@@ -43,7 +45,8 @@ class Writer:
         self._warn = warn
         self._has_peers = workers > 1
         self._unshared = UnsharedPaths(run_dir)
-        self._diversion = Diversion(self._unshared)
+        self._earlier = EarlierFiles(run_dir)
+        self._diversion = Diversion(self._unshared, self._earlier)
         self._unfinished = UnfinishedWrites(run_dir)
         self._unguarded = UnguardedWrites(run_dir, warn)
         self.undiverted = UndivertedWrites(run_dir, self._unshared, warn, workers)
@@ -51,6 +54,7 @@ class Writer:
         self._is_in_round = False
         self._leads = False
         self._notes_writes = False  # whether the next leader could take back the running write
+        self._is_followed = False  # whether the other workers are running the same block now
         # A *stretch* is the time between two rounds. `_position` has the number of earlier rounds,
         # and of this stretch's blocks that all workers have run at the same time.
         self._position = (0, 0)
@@ -68,7 +72,7 @@ class Writer:
             if stack and is_repeated and self._has_peers:
                 stack.enter_context(self.undiverted.leading())
             is_unawaited = stack and timing == Timing.TOGETHER
-            with self._noting_writes() if is_unawaited else nullcontext():
+            with self._noting_writes(is_repeated) if is_unawaited else nullcontext():
                 yield
             if is_unawaited and is_repeated:  # After an exception, the files may be incomplete.
                 self._report_finished()
@@ -85,9 +89,16 @@ class Writer:
             if stack:
                 stack.callback(self._count_block if timing == Timing.TOGETHER else self.drop)
                 stack.enter_context(self._diversion.installed(timing))
+                stack.enter_context(self.confining(lambda: self._diversion.is_active))
                 stack.callback(self._divert, False)
                 self._divert(True)
             yield
+
+    def confining(
+        self, is_active: Callable[[], bool] = lambda: True
+    ) -> AbstractContextManager[None]:
+        """Surrounds a block whose programs may change files only on the main process."""
+        return programs.confined(programs.Confinement(self._unshared.writable, is_active=is_active))
 
     @contextmanager
     def _outermost(self) -> Iterator[ExitStack | None]:
@@ -123,6 +134,7 @@ class Writer:
         self._is_in_round = False
         self._unguarded.forget()
         self.drop()
+        self._earlier.begin_stretch(rounds)
         self._position = (rounds, 0)
         self._has_written = False
         if was_on and self.is_in_block and not self._leads:
@@ -141,11 +153,13 @@ class Writer:
     def _take_over(self) -> None:
         taken_back = self._unfinished.take_back()
         repeats.flush_shared()
+        self._earlier.refresh()
         landed = [] if self._was_finished() else self._diversion.overlay.land()
         for path in sorted(set(taken_back) - set(landed)):
             outcome = "has its earlier contents" if path.exists() else "is missing"
             self._warn(f"the main process died while it wrote '{path}', so that file {outcome}")
         self.drop()
+        self._earlier.discard()
         repeats.create_shared()
 
     def _count_block(self) -> None:
@@ -179,7 +193,7 @@ class Writer:
                 if os.path.exists(array.filename):
                     mappings.remap(array, mmap.MAP_SHARED)
             overlay.discard()
-        self._diversion.overlay = Overlay()
+        self._diversion.overlay = Overlay(self._earlier)
 
     def attach_later(self, array: Any) -> None:
         """Gives a `numpy.memmap` its real file when the overlay is dropped."""
@@ -189,6 +203,8 @@ class Writer:
         """Is told of each change to a real file."""
         self._has_written |= self._notes_writes
         self.undiverted.note(event)
+        if self._is_followed and not self._is_in_round and event.path not in self._unshared:
+            self._earlier.note(event)
         is_unguarded = not (self.is_in_block or self._is_in_round)
         if is_unguarded and event.change == file_events.Change.WRITE:
             self._unguarded.note(event.path, rounds=self._position[0])
@@ -205,25 +221,33 @@ class Writer:
                 os.makedirs(folder, exist_ok=True)
 
     @contextmanager
-    def _noting_writes(self) -> Iterator[None]:
+    def _noting_writes(self, is_repeated: bool) -> Iterator[None]:
         def open_file(
             original: Original, file: Any, mode: str = "r", *others: object, **keywords: object
         ) -> object:
             is_new_version = bool(set(mode) & set("wx")) and not keywords.get("opener")
             if not (is_new_version and (path := self._path_to_note(file))):
                 return original(file, mode, *others, **keywords)
-            note = self._unfinished.begin(path, is_truncated="w" in mode)
+            note = self._begin_write(path, is_truncated="w" in mode)
             stream = original(file, mode, *others, **keywords)
             self._unfinished.end_at_close(note, stream)
             return stream
 
         self._notes_writes = True
+        self._is_followed = is_repeated and self._has_peers
         try:
             with intercepting(open_file):
                 yield
         finally:
-            self._notes_writes = False
+            self._notes_writes = self._is_followed = False
         self._unfinished.end_all()
+
+    def _begin_write(self, path: str, is_truncated: bool) -> KeptFiles:
+        keeps = is_truncated and can_keep(path)
+        if self._is_followed and not self._is_in_round:  # The next call may empty a large file.
+            with suppress(OSError):
+                self._earlier.keep(file_events.FileEvent(file_events.Change.WRITE, path))
+        return self._unfinished.begin(path, keeps)
 
     def _path_to_note(self, file: object) -> str | None:
         if not (self._notes_writes and self._leads) or is_muted():
@@ -273,7 +297,7 @@ class Writer:
     def writing(self, file: object) -> Iterator[None]:
         """Surrounds native code that writes a real file."""
         path = self._path_to_note(file)
-        note = self._unfinished.begin(path, is_truncated=True) if path else None
+        note = self._begin_write(path, is_truncated=True) if path else None
         yield
         if note:
             self._unfinished.end(note)
@@ -283,6 +307,7 @@ class Writer:
         if not self._diversion.is_active:
             return file
         with muted():
+            self._diversion.refresh()
             found = self._diversion.file_to_read(file)
             if found is not file and is_omitted(found):
                 raise Refusal(

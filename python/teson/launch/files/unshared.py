@@ -1,20 +1,22 @@
-"""Knows the paths that a follower changes for real, since they are not the script's output.
+"""Knows the paths that repeated code changes for real, since they are not the script's output.
 
-They are this process's temporary files, and the caches that libraries share safely between
-processes. Other programs, such as a compiler, read these files.
+They are Tesón's own entries of the run's folder, this process's temporary files, and the caches
+that libraries share safely between processes. Other programs, such as a compiler, read these files.
 """
 
 from __future__ import annotations
 
 import functools
 import os
+import re
 import stat
 import tempfile
 from contextlib import suppress
+from itertools import filterfalse
 
 from teson.common.file_events import holds_data
 
-from .overlay import lineage
+from .one_writer.overlay import lineage
 
 _CACHE_VARIABLES = (
     *("TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"),
@@ -22,6 +24,16 @@ _CACHE_VARIABLES = (
 )
 _CACHES = ("torch", "torch_extensions", "huggingface", "vllm", "flashinfer", "matplotlib")
 _real_path = functools.cache(os.path.realpath)
+# What a worker itself writes in the run's folder. Anything else there is the script's.
+_OWN_ENTRIES = re.compile(
+    r"(notes|session_notes|witness|interrupted|unfinished|set_aside|ended-\w+|trainer|trackers"
+    r"|findings|diverted|norm-\d+|settings\.json)(/|$)"
+)
+
+
+def is_own_entry(path: str, run_dir: str) -> bool:
+    """Both paths are absolute, and have no symbolic links."""
+    return path.startswith(f"{run_dir}/") and bool(_OWN_ENTRIES.match(path, len(run_dir) + 1))
 
 
 class UnsharedPaths:
@@ -40,12 +52,32 @@ class UnsharedPaths:
         """`path` is absolute, and has no symbolic links among its folders."""
         if not holds_data(path) and os.path.isdir(os.path.dirname(path)):
             return True
+        if is_own_entry(path, self._run_dir):
+            return True
         with suppress(OSError):
             mode = os.lstat(path).st_mode
             if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):
                 return True
         folders = self._folders()
         return any(each in folders or each in self._temporary for each in lineage(path))
+
+    def has_general_temporary_folder(self) -> bool:
+        """Whether TMPDIR holds neither the working folder nor the run, and so no outputs."""
+        projects = {*lineage(os.getcwd()), *lineage(self._run_dir)}
+        return _real_path(tempfile.gettempdir()) not in projects
+
+    def writable(self) -> set[str]:
+        """Returns the paths below which a confined program may change anything."""
+        general = [_real_path(tempfile.gettempdir())] * self.has_general_temporary_folder()
+        # /dev/shm lies below /dev, but may hold outputs.
+        devices = (each.path for each in os.scandir("/dev") if each.name != "shm")
+        return {
+            "/proc",
+            *filterfalse(os.path.islink, devices),
+            *general,
+            *self._temporary,
+            *self._folders(),
+        }
 
     def _folders(self) -> set[str]:
         """The variables are read at each call, since libraries set some at their first use."""
@@ -60,4 +92,4 @@ class UnsharedPaths:
             *lineage(self._run_dir),
             _real_path(tempfile.gettempdir()),
         }
-        return set(map(_real_path, folders)) - general | {self._run_dir}
+        return set(map(_real_path, folders)) - general

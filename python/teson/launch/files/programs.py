@@ -1,0 +1,132 @@
+"""Keeps a program that repeated code starts, such as `rm -rf out`, from changing protected files.
+
+The program does run, since it may only answer a question, or set this host up. The kernel denies
+its changes (landlock.py). A program that fails for that reason must not fail the script, so its
+status counts only if the same command has also failed where it ran freely.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Callable, NamedTuple
+
+from teson.common.file_events import muted
+from teson.launch.compat import PYTHON, Original
+from teson.launch.runtime.call_site import is_scripts_call, script_location
+
+from . import landlock
+
+
+class Confinement(NamedTuple):
+    """What a program may change."""
+
+    writable: Callable[[], Iterable[str]]  # returns the paths below which it may do anything
+    elsewhere: landlock.Access = landlock.Access.NOTHING
+    is_repeat: bool = True  # whether another process runs the program freely
+    is_active: Callable[[], bool] = lambda: True
+
+
+_confinements: list[Confinement] = []
+
+
+@contextmanager
+def confined(confinement: Confinement) -> Iterator[None]:
+    """Confines the programs that the script's own code starts within the block."""
+    _confinements.append(confinement)
+    try:
+        yield
+    finally:
+        _confinements.remove(confinement)
+
+
+def _active() -> list[Confinement]:
+    return [each for each in _confinements if each.is_active()]
+
+
+class Programs:
+    """Wraps `os.system` and `subprocess.Popen` for the life of the process."""
+
+    def __init__(self, run_dir: str, warn: Callable[[str], None]) -> None:
+        self._failures = Path(run_dir, "notes/failed_programs").absolute()
+        self._warn = warn
+        self._warned: set[str] = set()
+        self._running = weakref.WeakKeyDictionary[Any, list[Confinement]]()
+        PYTHON.wrap("os:system")(self._system)
+        PYTHON.wrap("subprocess:Popen.__init__")(self._start)
+        PYTHON.wrap("subprocess:Popen.wait")(self._wait)
+
+    def _system(self, original: Original, command: str) -> int:
+        if not is_scripts_call():
+            return int(original(command))
+        if not _active():
+            status = int(original(command))
+            self._note(command, has_failed=status != 0)
+            return status
+        code = subprocess.call(command, shell=True)
+        return code << 8 if code > 0 else -code
+
+    def _start(self, original: Original, child: Any, /, *words: object, **options: Any) -> None:
+        if not is_scripts_call():
+            original(child, *words, **options)
+            return
+        confinements = _active()
+        if confinements and not landlock.version():
+            self._warn_once(
+                "starts a program in code that Tesón runs again. This kernel has no Landlock, so "
+                "Tesón could not keep that program from changing files a second time"
+            )
+            confinements = []
+        self._running[child] = confinements
+        self._start_confined(confinements, original, child, *words, **options)
+
+    def _start_confined(
+        self, confinements: list[Confinement], start: Original, *words: object, **options: Any
+    ) -> None:
+        if not confinements:
+            start(*words, **options)
+            return
+        own = options.get("preexec_fn") or (lambda: None)
+        first, *others = confinements
+        with muted():
+            ruleset = landlock.Ruleset(first.writable(), first.elsewhere)
+
+        def prepare() -> None:
+            own()
+            ruleset.enforce()
+
+        with closing(ruleset):
+            self._start_confined(others, start, *words, **options | {"preexec_fn": prepare})
+
+    def _wait(self, original: Original, child: Any, timeout: float | None = None) -> int:
+        code = int(original(child, timeout))
+        confinements = self._running.pop(child, None)
+        if confinements == []:
+            self._note(child.args, has_failed=code != 0)
+        elif confinements and code > 0:
+            if not any(each.is_repeat for each in confinements):
+                self._warn_once("has started a program that failed. It may not change files here")
+            elif not self._note_of(child.args).exists():
+                child.returncode = code = 0
+        return code
+
+    def _note_of(self, command: object) -> Path:
+        return self._failures / hashlib.blake2b(repr(command).encode(), digest_size=12).hexdigest()
+
+    @muted()
+    def _note(self, command: object, has_failed: bool) -> None:
+        with suppress(OSError):  # The script must not fail for want of a note.
+            if has_failed:
+                self._failures.mkdir(parents=True, exist_ok=True)
+                self._note_of(command).touch()
+            else:
+                self._note_of(command).unlink()
+
+    def _warn_once(self, problem: str) -> None:
+        if (text := f"{script_location()} {problem}") not in self._warned:
+            self._warned.add(text)
+            self._warn(text)

@@ -106,6 +106,7 @@ nav:
   - Internals:
       - internals/fault_tolerance.md
       - internals/architecture.md
+      - internals/launch.md
       - internals/compiler.md
       - Formats:
           - formats/run_folder.md

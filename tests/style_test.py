@@ -14,6 +14,8 @@ CLASS_FIELDS_MAX, CLASS_LINES_MAX = 30, 1000
 # Classes that are older than these bounds. They may shrink, but not grow.
 MORE_FIELDS = {"ChannelState": 52, "JobScenario": 45, "LighthouseState": 38, "RemoteProc": 32}
 MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
+# These parts of `teson launch` infer what a script does (docs/internals/launch.md). Their lines may shrink, but not grow.
+LAUNCH_LINES_MAX = {"state": 4700, "data": 3850, "files": 2600, "main_process": 1300}
 FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder", "lighthouse"]
 
 # Written in pieces, so that this file passes its own test.
@@ -105,6 +107,13 @@ def large_classes(paths):
                 yield f"{where} {lines} lines in {len(own)} files, at most {CLASS_LINES_MAX}"
 
 
+def grown_parts():
+    for part, most in LAUNCH_LINES_MAX.items():
+        paths = (ROOT / "python/teson/launch" / part).rglob("*.py")
+        if (lines := sum(path.read_bytes().count(b"\n") for path in paths)) > most:
+            yield f"python/teson/launch/{part} has {lines} lines, at most {most}: take an exact way or stop, and add no analysis"
+
+
 def faults_of(path):
     relative = path.relative_to(ROOT)
     if relative.parts[:3] == ("tests", "fuzz", "corpus") or path.suffix in (".png", ".safetensors", ".gz", ".xz"):
@@ -147,6 +156,7 @@ def faults_of(path):
 def main():
     faults = [fault for path in sorted(files()) for fault in faults_of(path)]
     faults += large_classes(sorted(files()))
+    faults += grown_parts()
     faults += [f"docs/formats/{page}.md: every file of ours and every frame has its page"
                for page in FORMAT_PAGES if not (ROOT / "docs/formats" / f"{page}.md").exists()]
     print("\n".join(faults) or "no faults")

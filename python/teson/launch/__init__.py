@@ -1,6 +1,6 @@
 """Runs scripts that keep their own training loop: `teson launch` and `teson.join`.
 
-See docs/guides/launch.md.
+The manual is docs/guides/launch.md. docs/internals/launch.md follows a step through this package.
 """
 
 from os import PathLike

@@ -109,7 +109,10 @@ def _protect_files(worker: process.Process) -> None:
 
 
 def main() -> None:
-    """Attaches to the controller, runs the script, and reports how it has ended."""
+    """Attaches to the controller, runs the script, and reports how it has ended.
+
+    The GPU is chosen and the files are protected before the script's first line, since an import
+    may already use the one and write the other."""
     worker = process.current = process.Process()
     for name in _LAUNCHER_VARIABLES:
         os.environ.pop(name, None)

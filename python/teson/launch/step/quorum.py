@@ -167,6 +167,10 @@ class Quorum(Workers):
             self._witness.warnings += changes.values()
 
     def boundary(self, rounds: int) -> None:
+        """The native side may save here, admit a replacement, or stop the run.
+
+        The last step's witness is completed first, since a save begins a new one. Logs are flushed
+        before the save, so that they hold every line up to the saved step."""
         self._barrier()
         self._witness.at_boundary()
         if self.rehearses:
@@ -204,6 +208,8 @@ class Quorum(Workers):
         self._witness.warnings.clear()
 
     def run(self, round_: Round) -> list[bytes]:
+        """The witness sees the items before they are computed, and may end a rehearsal there: the
+        process then exits, before a `job.once` could write anything."""
         self._barrier()
         if self._is_gpu and is_deterministic() and torch.backends.cudnn.benchmark:
             torch._C._set_cudnn_benchmark(False)
@@ -341,7 +347,10 @@ class Quorum(Workers):
             )
 
     def _refresh_status(self) -> None:
-        """Reads the step and this worker's role, which any native call may have changed."""
+        """Reads the step and this worker's role, which any native call may have changed.
+
+        Call it after each such call, and before any code of the script runs. A new leader completes
+        its predecessor's files here, which that code may read."""
         status = native.WorkerStatus()
         self._library.teson_script_standing(status)
         self.step = status.step - status.empty_steps

@@ -149,7 +149,11 @@ class Script(Protocol):
 
 
 class Workers:
-    """The workers that run the rounds. This base class is the one process of plain `python`."""
+    """The workers that run the rounds. This base class is the one process of plain `python`.
+
+    All workers make the same calls in the same order, on their main threads: `join` once, `resume`
+    if that has returned a state, then rounds and boundaries, and `end` last. A round returns only
+    with the results of all items, whichever workers die meanwhile."""
 
     may_restart = False
     has_leader = True  # The workers choose a leader in their first round.

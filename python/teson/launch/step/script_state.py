@@ -57,6 +57,10 @@ class ScriptState:
         self._last_sha256 = ""
 
     def join(self) -> None:
+        """Joins the other workers, unless this one has. Every loop and round begins with it.
+
+        The script must have kept its objects by then. If the job is ahead, `position.target` is set
+        afterwards, and rounds return logged results until `_load` has run."""
         if self.has_joined:
             return
         self.has_joined = True
@@ -175,6 +179,8 @@ class ScriptState:
             if target and len(target) == len(self.position.frames):
                 self._load(value, scope)
             if not only_encloses and not self._saved:
+                # A save happens within `boundary`, so the coming step's batches are loaded after
+                # it: a restart loads them again, from the same state.
                 self.surroundings.watch()
                 self._value = value
                 self._dealer.before_boundary(value)
@@ -196,7 +202,12 @@ class ScriptState:
             self._last_sha256 = self._registry.weights_sha256()
 
     def _load(self, value: object, scope: LoopScope) -> None:
-        """Restores the saved state, once the innermost saved loop has yielded `value`."""
+        """Restores the saved state, once the innermost saved loop has yielded `value`.
+
+        Raises Refusal, before anything is loaded, if `value` is not the saved one. The order
+        matters. Rereading a data source runs the script's code, which may change any object and
+        draw random numbers. So the sources come first, then the objects, and the random state
+        last. Files are spared until all of that is done."""
         assert self._saved is not None and self.position.target is not None
         state = self._saved.skeleton
         other_data = f"the loop at {scope.place} yields other data"
@@ -225,7 +236,10 @@ class ScriptState:
         self._go_live()
 
     def save(self) -> Any:
-        """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md)."""
+        """Returns the state at the top of the innermost loop (docs/formats/checkpoint.md).
+
+        It is called only at a boundary, and on all shards of a replica together. The tensors are
+        not copies, so the script must not run until the caller has written them."""
         dealt = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
         state: dict[str, Any] = {

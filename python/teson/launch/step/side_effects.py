@@ -96,7 +96,12 @@ class Findings:
 
 @dataclasses.dataclass
 class SideEffects:
-    """Collects and merges the side effects of one round. `call` names the script's call."""
+    """Collects and merges the side effects of one round. `call` names the script's call.
+
+    `item` surrounds each item that runs here, in any order and any number of times. After the
+    round, every worker calls `review`. If that returns False, it computes all items within
+    `in_order`, and calls `review` again. `finish` comes last. The script's own code must not run in
+    between, since its changes would be taken for an item's."""
 
     census: Census
     registry: StateRegistry

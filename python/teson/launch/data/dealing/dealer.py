@@ -1,4 +1,9 @@
-"""Decides which loaders are dealt, and holds the load rounds."""
+"""Decides which loaders are dealt, and holds the load rounds.
+
+For each step, the loader's reader calls `begin_step`. The loop then calls `before_boundary` and,
+after a possible save, `at_boundary`, which loads the batches. A restart calls `load` before these
+two. A load round is a collective, so whether one is held may depend only on what all workers know.
+"""
 
 from __future__ import annotations
 

@@ -151,6 +151,8 @@ class Writer:
 
     @muted()
     def _take_over(self) -> None:
+        """Half-written files are taken back first, so that this worker's copies land on top. The
+        earlier versions go last, since landing needs their sizes."""
         taken_back = self._unfinished.take_back()
         repeats.flush_shared()
         self._earlier.refresh()

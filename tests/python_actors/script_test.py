@@ -269,3 +269,35 @@ def test_a_patch_that_cannot_be_sent_is_named(case):
     """
     text = run(case, body)
     assert "Reward.__call__ is not sent" in text and "__len__" not in text, text
+
+
+def test_a_large_global_is_sent_or_else_checked(case):
+    body = """
+        import numpy
+        from teson.actor.message import script_globals
+
+        WEIGHTS = numpy.zeros(10_000_000)
+
+        class Scorer(Actor):
+            @endpoint
+            def score(self):
+                return WEIGHTS[0]
+
+        def score():
+            return this_host().spawn_procs().spawn("scorer", Scorer).score.call_one().get()
+
+        if __name__ == "__main__":
+            import teson.actor
+            teson.actor.unhandled_fault_hook = lambda failure: None
+            WEIGHTS[0] = 1
+            assert score() == 1
+            script_globals._IMPORTED_BYTES_MAX = 1 << 20
+            WEIGHTS[0] = 0
+            assert score() == 0
+            WEIGHTS[0] = 2
+            try:
+                score()
+            except Exception as error:
+                print(error)
+    """
+    assert "the global WEIGHTS is too large to send" in run(case, body)

@@ -31,8 +31,8 @@ from .. import services
 from ..services import warn
 from . import pickling, script
 
-# A larger value, such as a model or a data set, is not sent if importing the script creates it.
-_IMPORTED_BYTES_MAX = 64 << 20
+# A larger value is not sent if importing the script creates it. A proc checks its own instead.
+_IMPORTED_BYTES_MAX = 2 << 30
 _SCALARS = (type(None), int, float, str, bytes)
 # A value of these types never changes its pickle, or need not stay shared between two globals.
 _CONSTANTS = (*_SCALARS, types.ModuleType, types.BuiltinFunctionType, types.CodeType, enum.Enum)
@@ -44,12 +44,18 @@ class _Global(NamedTuple):
     reaches: set[str]  # the paths that the value's code uses
     data: bytes = b""  # a pickled dict by path: the value, and all that share objects with it
     methods: frozenset[tuple[str, int]] = frozenset()  # see `_methods_of`
+    arrays_digest: bytes = b""  # of a value that is too large to send; see `_digest_of_arrays`
 
 
 class _Pickled(NamedTuple):
     digest: bytes
     reaches: set[str]
     mutables: dict[int, object]
+    arrays_digest: bytes = b""
+
+
+class _TooLarge(TypeError):
+    """The value is too large to send, or lies on a GPU."""
 
 
 # The lock `script.loading` guards the variables below.
@@ -108,7 +114,7 @@ class _GlobalPickler(pickling.Pickler):
         if hasattr(type(value), "nbytes"):
             self._bytes_left -= value.nbytes
             if self._bytes_left < 0 or getattr(value, "is_cuda", False):
-                raise TypeError("it is large, or on a GPU")
+                raise _TooLarge("it is large, or on a GPU")
         reduced = super().reducer_override(value)
         if reduced is NotImplemented:
             return reduced
@@ -135,6 +141,38 @@ def _pickle(path: str, value: object) -> _Pickled:
         and each is not _NAMESPACE
     }
     return _Pickled(digest, pickler.reaches, mutables)
+
+
+class _ArrayHasher(_GlobalPickler):
+    """Hashes the tensors and arrays within a value, on any device."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sha = hashlib.sha256()
+
+    def reducer_override(self, value: Any) -> Any:
+        library = type(value).__module__.partition(".")[0]
+        if library == "torch" and hasattr(value, "is_cuda") and arrays.is_dense(value):
+            block = arrays.from_tensor(value.detach().cpu())[1]
+        elif library == "numpy" and arrays.NUMPY_DTYPE.fullmatch(_dtype_of(value)):
+            block = arrays.from_array(value)[1]
+        else:
+            return super().reducer_override(value)
+        self.sha.update(arrays.MEMORY[block.address : block.address + block.size])
+        return int, ()
+
+
+def _dtype_of(value: Any) -> str:
+    return str(value.dtype.str) if hasattr(type(value), "nbytes") else ""
+
+
+def _digest_of_arrays(value: object) -> bytes:
+    """Returns nothing for a value that cannot be walked."""
+    hasher = _ArrayHasher()
+    with contextlib.suppress(Exception):
+        hasher.to_bytes(value)
+        return hasher.sha.digest()
+    return b""
 
 
 def _members(path: str, definition: object) -> Iterator[str]:
@@ -200,6 +238,9 @@ def _examine(path: str, value: object) -> _Pickled:
     try:
         pickled = _pickle(path, value)
     except Exception as error:
+        if isinstance(error, _TooLarge) and (digest := _digest_of_arrays(value)):
+            del _settled[path]
+            return _Pickled(b"", uses, {}, digest)
         if script.program.path:
             warn(
                 f"the global {path} is not sent ({error}); procs get theirs by importing the script"
@@ -220,17 +261,19 @@ def _record(examined: dict[str, _Pickled]) -> None:
                     group[path] = examined.pop(path)
                     members.append(other)
         data = b""
-        for path, (digest, reaches, _) in group.items():
+        for path, (digest, reaches, _, arrays_digest) in group.items():
             known = _globals.get(path)
             methods = _methods_of(path)
             if not known or known != known._replace(
-                digest=digest, reaches=reaches, methods=methods
+                digest=digest, reaches=reaches, methods=methods, arrays_digest=arrays_digest
             ):
                 if digest and not data:
                     data = _GlobalPickler().to_bytes(
                         {each: script.stored_at(each) for each in group}
                     )
-                _globals[path] = _Global(next(_versions), digest, reaches, data, methods)
+                _globals[path] = _Global(
+                    next(_versions), digest, reaches, data, methods, arrays_digest
+                )
                 _packed.clear()
 
 
@@ -302,6 +345,12 @@ def _apply(received: dict[str, _Global]) -> None:
         for path, each in received.items()
         if path not in _globals or each.version > _globals[path].version
     }
+    for path, each in newer.items():
+        if each.arrays_digest and each.arrays_digest != _digest_of_arrays(script.stored_at(path)):
+            raise TypeError(
+                f"the global {path} is too large to send, or on a GPU, and importing the script "
+                "here gives it other values than the program has. Load it in the actor"
+            )
     differing = {each.data: each.version for path, each in newer.items() if _differs(path, each)}
     for data in sorted(differing, key=differing.__getitem__):
         for path, value in pickling.load(memoryview(data)).items():

@@ -295,7 +295,7 @@ VLLM = Dependency(
     "1.20 to 1.21",
     {
         "trl.generation.vllm_client:VLLMClient": "init_communicator= close_communicator "
-        "reset_prefix_cache _finish_weight_update",
+        "reset_prefix_cache",
         "trl.generation.vllm_generation:VLLMGeneration": "sync_weights= generate= "
         "_iter_named_params=",
         "trl.trainer.grpo_trainer:GRPOTrainer": "self._last_loaded_step "

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
+import socket
 import threading
 import time
+import urllib.parse
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 
-from teson.launch import Unsupported, current
+from teson.launch import Refusal, Unsupported, current
 from teson.launch.compat import VLLM, VLLM_ENGINE, Original
 from teson.launch.runtime import process
 from teson.launch.tensor.sharded_tensor import full_tensor
@@ -20,6 +23,8 @@ from teson.launch.tensor.sharded_tensor import full_tensor
 _CLIENT = "trl.generation.vllm_client:VLLMClient"
 _GENERATION = "trl.generation.vllm_generation:VLLMGeneration"
 _ROLLOUT_SECONDS_MAX = 3600
+_STUCK_SECONDS = 600  # A server may wait for ever for the weights of a dead leader.
+_RESTART_SERVER = "restart the server, and then repeat this command"
 _is_in_rollout = False
 _script_stream: torch.cuda.Stream | None = None  # during a rollout on a GPU
 
@@ -64,6 +69,7 @@ def _take_over(generation: Any) -> None:
     """Sends a new leader's weights, since the server may have the weights of any step."""
     client = generation.vllm_client
     if join := getattr(client, "_teson_join", None):
+        _check_route(client)
         _finish_open_update(client)
         join()
     generation.sync_weights()
@@ -96,6 +102,7 @@ def _join_later(join: Original, client: Any, /, *arguments: object, **keywords: 
 
 
 def _make_engine(make: Original, generation: Any) -> object:
+    _check_route(generation.vllm_client)
     _finish_open_update(generation.vllm_client)
     return make(generation)
 
@@ -108,9 +115,34 @@ def _finish_open_update(client: Any) -> None:
     with a stale error."""
     question = {"method": "__getattr__", "args": ["_weight_update_active"]}
     requests = importlib.import_module("requests")  # The client's own session would retry.
-    answer = requests.post(f"{client.base_url}/collective_rpc", json=question)
-    if answer.ok and "True" in answer.json()["results"]:
-        client._finish_weight_update()
+
+    def post(path: str, body: object) -> Any:
+        try:
+            return requests.post(f"{client.base_url}/{path}", json=body, timeout=_STUCK_SECONDS)
+        except requests.Timeout:
+            raise Refusal(f"the vLLM server does not answer; {_RESTART_SERVER}") from None
+
+    answer = post("collective_rpc", question)
+    by_worker = answer.json()["results"] if answer.ok else []
+    # Finishing raises unless all weights have come, but closes the update even then.
+    if "True" in by_worker and not post("finish_weight_update", {}).ok and len(by_worker) > 1:
+        raise Refusal(f"a dead worker has left an update of vLLM unfinished; {_RESTART_SERVER}")
+
+
+def _check_route(client: Any) -> None:
+    """A job on one host keeps NCCL to loopback, where a server on another host would hang."""
+    if os.environ.get("NCCL_SOCKET_IFNAME") != "lo":
+        return
+    host = urllib.parse.urlsplit(client.base_url).hostname
+    family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, kind) as probe:
+        try:
+            probe.bind(address)  # Only an address of this host can be bound.
+        except OSError:
+            raise Refusal(
+                f"the vLLM server is on another host, {host}, but NCCL keeps to loopback in a job "
+                "on one host. Export NCCL_SOCKET_IFNAME with the interface that reaches the server"
+            ) from None
 
 
 def _gathered(weights: Original, generation: Any) -> Iterator[tuple[str, torch.Tensor]]:

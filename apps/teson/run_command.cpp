@@ -33,6 +33,7 @@ struct RunArguments {
   std::vector<std::string> command;  ///< the script and its arguments
   bool is_module = false;
   bool aliases_monarch = false;
+  int restarts_max = 0;
   cluster::HostsWanted hosts;
   std::string health = "act";
   double heartbeat_s = to_seconds(actor::default_heartbeat);
@@ -67,6 +68,8 @@ Result<void> submit_script(RunArguments arguments) {
     options += fmt::format(" --gpus-per-node={}", gpus);
   for (const std::string& word : arguments.hosts.deep_check.words())
     options += " " + cluster::shell_word(word);
+  if (arguments.restarts_max > 0)
+    options += fmt::format(" --max-restarts={}", arguments.restarts_max);
   if (arguments.is_module) options += " -m";
   if (arguments.aliases_monarch) options += " --monarch";
   if (!arguments.hosts.interface.empty())
@@ -153,6 +156,11 @@ Result<void> exec_script(RunArguments arguments) {
   ::setenv("PYTHONUNBUFFERED", "1", 0);
   if (arguments.is_module) arguments.command.insert(arguments.command.begin(), "-m");
   arguments.command.insert(arguments.command.begin(), data::choose_python(""));
+  if (arguments.restarts_max > 0) {
+    std::vector<std::string> restarting = data::python_command("teson.actor.startup.restarts");
+    restarting.push_back(std::to_string(arguments.restarts_max));
+    arguments.command.insert(arguments.command.begin(), restarting.begin(), restarting.end());
+  }
   const Error error = exec_program(arguments.command);
   return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
 }
@@ -209,6 +217,11 @@ void add_run(Commands& commands) {
   command->add_flag(
       "--monarch", arguments->aliases_monarch,
       "Make `import monarch` load Tesón, in the program, its procs and its libraries");
+  command
+      ->add_option("--max-restarts", arguments->restarts_max,
+                   "Run the program again if it fails or is killed, at most so many times")
+      ->check(number_from(0, 1'000'000))
+      ->capture_default_str();
   add_env_option(*command, hosts.variables, "the program and all procs");
   command->add_option("--nodes", hosts.count, "Number of hosts, from SLURM, Kubernetes or --listen")
       ->check(number_from(1, 100'000));

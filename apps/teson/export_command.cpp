@@ -1,6 +1,7 @@
 #include <filesystem>
 #include <stop_token>
 #include <string>
+#include <vector>
 
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
@@ -10,6 +11,8 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/file_exists.h"
 #include "teson/controller/session/signals.h"
+#include "teson/data/installed_python.h"
+#include "teson/hosts/programs.h"
 #include "teson/weights/export.h"
 
 namespace teson::apps {
@@ -19,6 +22,7 @@ struct ExportArguments {
   std::string data;
   std::string model;
   std::string folder;
+  std::string attribute;
   std::string type = "fp32";
   bool merge = false;
 };
@@ -51,7 +55,24 @@ Result<void> write_model(const ExportArguments& arguments, const std::stop_token
   return {};
 }
 
+// The model is a run, or lies in its folder `saved` or `checkpoints`.
+bool is_of_actor(const ExportArguments& arguments) {
+  const std::filesystem::path model = arguments.model;
+  return !arguments.attribute.empty() || file_exists(model / "journal") ||
+         file_exists(model / "../../journal");
+}
+
+/// Returns only on failure. Only Python reads an actor's state.
+Result<void> exec_actor_export(const ExportArguments& arguments) {
+  std::vector<std::string> command = data::python_command("teson.launch.serving.export");
+  command.insert(command.end(), {arguments.model, arguments.folder, arguments.attribute,
+                                 arguments.type, arguments.merge ? "merge" : ""});
+  const Error error = exec_program(command);
+  return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
+}
+
 int run_export(const ExportArguments& arguments) {
+  if (is_of_actor(arguments)) return status_of(exec_actor_export(arguments));
   std::stop_source interrupted;
   const cluster::Signals signals([&](int) { interrupted.request_stop(); });
   const auto done = write_model(arguments, interrupted.get_token());
@@ -79,6 +100,8 @@ void add_export(Commands& commands) {
   command->add_flag(
       "--merge", arguments->merge,
       "Merge a LoRA run's adapters into its base model, instead of writing them alone");
+  command->add_option("--attribute", arguments->attribute,
+                      "Which module of a replicated actor, if it trains several, such as policy");
   add_prepared_folder(*command, arguments->data);
 }
 

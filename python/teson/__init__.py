@@ -221,12 +221,23 @@ def _run(command, environment, folder, on_step, rewinds):
     raise RuntimeError(cause_of_end(run.returncode, said, reason))
 
 
-def load(run: _Path, module: torch.nn.Module) -> int:
+def load(run: _Path, module: torch.nn.Module, attribute: str | None = None) -> int:
     """Copies the weights of a run's newest checkpoint into `module`, by their names; returns the step they are of.
 
     `run` is a run's folder or a checkpoint's, a bucket's URL, or `RUN/best`. Parameters that the run has not trained stay as they are.
     The others keep their dtype and device.
+
+    Of a replicated actor, `run` may also be the folder of `save_checkpoint`, and `attribute` names the module if the actor trains several.
+    The result is then that module's number of updates.
     """
+    from teson.launch.serving.stored import StoredModule, actor_checkpoint
+
+    if of_actor := actor_checkpoint(run):
+        stored = StoredModule(of_actor, attribute)
+        stored.load_into(module)
+        return stored.updates
+    if attribute is not None:
+        raise ValueError(f"attribute: expected a checkpoint of a replicated actor in '{run}', found none")
     from teson.training.hf.checkpoint import Checkpoint
     from teson.common.problems import InputError
 

@@ -44,8 +44,9 @@ def stop_with_parent() -> None:
     """As a `preexec_fn`, makes a run checkpoint and stop when the thread that started it ends."""
     _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM))
     # With the mark of teson/actor/descendants.h, the run would be killed before it has saved.
-    _, hard = resource.getrlimit(_RLIMIT_LOCKS)
-    resource.setrlimit(_RLIMIT_LOCKS, (hard, hard))
+    soft, hard = resource.getrlimit(_RLIMIT_LOCKS)
+    if soft != hard:  # gVisor refuses any change of this limit, and so has no marks.
+        resource.setrlimit(_RLIMIT_LOCKS, (hard, hard))
 
 
 def config_value(config: str, table: str, key: str) -> Any:

@@ -2,6 +2,8 @@
 
 #include <algorithm>
 #include <cmath>
+#include <fstream>
+#include <map>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
@@ -116,6 +118,33 @@ std::vector<StepValue> validation_of(const Run& run) {
   for (const auto& [step, loss] : by_step)
     values.push_back({step, loss});
   return values;
+}
+
+// What a replicated actor has given to log_metrics. Several values of one step give their mean.
+Json logged_of(const Run& run, std::size_t points) {
+  std::map<std::string, std::map<std::int64_t, std::pair<double, int>>> sums;
+  std::ifstream file(run.folder / "logged/metrics.jsonl");
+  for (std::string text; std::getline(file, text);) {
+    auto line = parse_json(text);  // The last line may be unfinished.
+    if (!line || !line->is_object()) continue;
+    const auto step = line->value("step", nlohmann::json());
+    const auto metrics = line->value("metrics", nlohmann::json());
+    if (!step.is_number_integer() || !metrics.is_object()) continue;
+    for (const auto& metric : metrics.items()) {
+      if (!metric.value().is_number()) continue;
+      auto& [sum, count] = sums[metric.key()][step.get<std::int64_t>()];
+      sum += metric.value().get<double>();
+      ++count;
+    }
+  }
+  Json curves = Json::array();
+  for (const auto& [name, by_step] : sums) {
+    std::vector<StepValue> values;
+    for (const auto& [step, total] : by_step)
+      values.push_back({step, total.first / total.second});
+    curves.push_back(Json::array({name, curve_of(values, points)}));
+  }
+  return curves;
 }
 
 Json spikes_of(const Run& run, ShellCommand shell_command) {
@@ -291,6 +320,7 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
     if (metric.has_curve) json["curves"].push_back(metric.name);
   }
   json["validation"] = curve_of(validation_of(run), points_of_a_run);
+  if (Json logged = logged_of(run, points); !logged.empty()) json["logged"] = std::move(logged);
   json["headline"] = headline_of(run);
   json["spikes"] = spikes_of(run, shell_command);
   json["rewinds"] = rewinds_of(run);

@@ -17,12 +17,15 @@ from learners import (
     Replay,
     Sample,
     batches,
+    call,
     checkpoints,
+    error_of,
     events,
     hash_of,
     job_processes,
     kill_job,
     lines,
+    plain_weights,
     wait_for_events,
 )
 
@@ -31,29 +34,6 @@ from teson.actor import Actor, ActorError, SupervisionError, endpoint, this_proc
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
 MESHES = [(1, 1), (2, 1), (1, 2), (2, 2)]
-
-
-def call(method, *args, **keywords):
-    return method.call_one(*args, **keywords).get(HANG_SECONDS)
-
-
-def error_of(method, *args, **keywords):
-    with pytest.raises(ActorError) as caught:
-        call(method, *args, **keywords)
-    return caught.value
-
-
-def plain_weights(*seeds):
-    """Trains the same model in a loop that does not use Tesón."""
-    torch.manual_seed(0)
-    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
-    optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
-    for seed in seeds:
-        for item in batches(seed):
-            (model(item) - item.sum(1, keepdim=True)).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return model.state_dict()
 
 
 @pytest.mark.parametrize(("replicas", "shards"), MESHES)
@@ -205,7 +185,7 @@ def test_attributes_and_clocks_and_passing_errors_survive_the_job(case, spawn, h
     ("name", "words"),
     [
         ("keep_function", "`self.callback`, which cannot be saved"),
-        ("keep_mapping", "`self.log`, which cannot be saved"),
+        ("keep_lock", "`self.log`, which cannot be saved"),
         ("overwrite", "which cannot be undone"),
         ("merge_quietly", "which cannot be undone"),
         ("break_optimizer", "RuntimeError"),
@@ -303,7 +283,7 @@ def test_a_replay_with_other_arguments_fails_the_actor_and_loses_nothing(case, s
     learner.stop().get()
     shutil.rmtree(case.folder / "run/checkpoints")
 
-    with pytest.raises((ActorError, SupervisionError), match="has given another gradient"):
+    with pytest.raises((ActorError, SupervisionError), match="a constructor with other arguments"):
         call(spawn(Learner, 1).state)
     assert "call 1 (update)" in faults.get(timeout=HANG_SECONDS).cause
     wait_until(lambda: job_processes(case) == ([], []), 30, lambda: job_processes(case))

@@ -7,11 +7,10 @@ from actor_programs import finish, start
 from harness import SOURCE
 from preparing import need
 
-pytestmark = pytest.mark.soak
-
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
+@pytest.mark.slow
 @pytest.mark.forks("torch")
 def test_the_learner_prints_what_it_says(case):
     guide = (SOURCE / "docs/guides/replicated_actors.md").read_text()
@@ -23,6 +22,7 @@ def test_the_learner_prints_what_it_says(case):
     assert expected in text.splitlines(), text
 
 
+@pytest.mark.soak
 @pytest.mark.forks("transformers")
 def test_grpo_with_lora_raises_the_held_out_reward_of_smollm2(case):
     try:

@@ -99,6 +99,18 @@ def test_damage_to_an_answered_call_is_always_reported(tmp_path):
     assert reported > 100
 
 
+@pytest.mark.parametrize("damage", ["cut", "flip", "remove"])
+def test_damage_to_the_end_is_not_taken_for_a_torn_record(tmp_path, damage):
+    filled(tmp_path, [b"call"] * 6).close()
+    last = segments(tmp_path)[-1]
+    data = last.read_bytes()
+    last.write_bytes(data[: len(data) // 2] if damage == "cut" else data[:-1] + b"?")
+    if damage == "remove":
+        last.unlink()
+    with pytest.raises(DamagedJournal, match=f"{len(data)} bytes were synced"):
+        Journal(tmp_path, LIMIT)
+
+
 def test_a_missing_segment_is_reported(tmp_path):
     filled(tmp_path, [b"call"] * 8).close()
     segments(tmp_path)[1].unlink()

@@ -11,7 +11,7 @@ from actor_programs import finish, start
 from harness import HANG_SECONDS, SOURCE
 
 from teson.replicated.weights.connection import Connection
-from teson.replicated.weights.protocol import Request
+from teson.replicated.weights.protocol import Form, Request
 
 PROGRAM = SOURCE / "tests/replicated/scripts/pulling.py"
 CHECKS = [
@@ -75,7 +75,7 @@ def test_checksums_tell_changes_in_the_highest_bits_of_words():
 
 def request_to(listener, is_encrypted):
     return Request(
-        *listener.getsockname(), "right", is_encrypted, HANG_SECONDS, None, False, None, None
+        *listener.getsockname(), "right", is_encrypted, HANG_SECONDS, {}, Form(), None, None
     )
 
 

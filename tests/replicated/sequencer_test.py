@@ -1,17 +1,24 @@
 """The front against a model of the workers, with either side dying at any moment."""
 
+import errno
+import json
 import os
 import random
 import socket
 import threading
+import types
 
 import pytest
 from sweeps import SEED
 
 from teson.actor import SupervisionError
+from teson.common.encoding import codec
+from teson.replicated import pruning
 from teson.replicated import sequencer as sequencing
+from teson.replicated.job_client import Checkpoint, checkpoints_in
 from teson.replicated.journal import Journal
 from teson.replicated.link import NO_CALL, Link, Listener, Request
+from teson.replicated.metrics import MetricsLog
 from teson.replicated.pruning import Pruner
 from teson.replicated.sequencer import Sequencer
 
@@ -26,7 +33,9 @@ def without_waits(monkeypatch):
 
 
 class World:
-    """The actor's state is the list of the calls that it has run, and that is also each answer."""
+    """The actor's state is the list of the calls that it has run, and that is also each answer.
+
+    This class also stands for the JobClient."""
 
     def __init__(self, folder, limit=1 << 20):
         self.folder = folder
@@ -41,9 +50,16 @@ class World:
         if self.journal:
             self.journal.close()
         self.journal = Journal(self.folder / "journal", self.limit)
-        pruner = Pruner(self.journal, self.folder / "checkpoints", self.request_checkpoint)
-        self.front = Sequencer(self.journal, pruner, self.failures.append)
+        self.pruner = Pruner(self.journal, self)
+        metrics = MetricsLog(self.folder / "logged")
+        self.front = Sequencer(self.journal, self.pruner, metrics, self.failures.append)
         self.start_job()
+
+    def checkpoints(self):
+        return checkpoints_in(self.folder / "checkpoints")
+
+    def setting(self, table, key):
+        return {("checkpoint", "keep"): 2}[table, key]
 
     def start_job(self, newest=-1):
         if len(self.saved) < -newest:
@@ -69,7 +85,8 @@ class World:
 
     def poll(self, leader_dies=False):
         key, answer = self.answer or (None, b"")
-        order = self.front.exchange(Request(self.number, self.step, True, key, b"ran"), answer)
+        receipt = codec.encode({"metrics": [(self.step, {"calls": len(self.calls)})]})
+        order = self.front.exchange(Request(self.number, self.step, True, key, receipt), answer)
         if leader_dies:  # The next leader repeats the request.
             return
         self.answer = None
@@ -90,6 +107,10 @@ class World:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_an_answered_call_has_taken_effect_exactly_once(tmp_path, seed):
+    simulate(tmp_path, seed)
+
+
+def simulate(tmp_path, seed):
     dice = random.Random(f"{SEED} {seed}")
     world = World(tmp_path)
     answers = {}
@@ -124,6 +145,85 @@ def test_an_answered_call_has_taken_effect_exactly_once(tmp_path, seed):
             assert answer.result().split(b",") == calls[: calls.index(call) + 1]
         else:
             assert (call in calls) == ("has taken effect" in str(answer.exception()))
+    lines = map(json.loads, (tmp_path / "logged/metrics.jsonl").read_text().splitlines())
+    logged = [line["metrics"]["calls"] for line in lines if "read" not in line]
+    returned = {calls.index(call) + 1 for call, each in answered.items() if not each.exception()}
+    assert logged == sorted(set(logged)) and returned <= set(logged)
+
+
+def test_no_call_of_an_earlier_program_runs_without_an_answer(tmp_path):
+    world = World(tmp_path)
+    world.poll()
+    world.front.submit(b"answered", is_read=False)
+    world.read()
+    for call in b"hangs", b"waits":
+        world.front.submit(call, is_read=False)
+    world.poll()
+    world.start_program()
+    world.front.submit(b"new", is_read=False)
+    assert world.read() == [b"answered", b"new"]
+
+
+def test_one_checkpoint_is_never_enough_to_prune(tmp_path):
+    world = World(tmp_path)
+    world.poll()
+    for _ in range(3):
+        world.front.submit(bytes(200_000), is_read=False)
+    world.read()
+    world.save()
+    world.poll()
+    world.front.submit(bytes(200_000), is_read=False)
+    assert world.journal.first == 1
+
+
+def test_the_journal_shrinks_behind_an_audited_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr(pruning, "_INTERVAL_BYTES_MIN", 100_000)
+    world = World(tmp_path, limit=1 << 30)
+    world.poll()
+    world.front.submit(bytes(200_000), is_read=False)
+    world.read()
+    assert world.wants_checkpoint
+    for _ in range(2):
+        world.save()
+        world.poll()
+    for is_trusted, first in (False, 1), (True, 2):
+        monkeypatch.setattr(Checkpoint, "is_trusted", lambda _, answer=is_trusted: answer)
+        world.pruner.shrink()
+        assert world.journal.first == first
+
+
+def test_the_journal_leaves_half_of_a_small_disk_to_the_checkpoints(tmp_path, monkeypatch):
+    world = World(tmp_path, limit=1 << 30)
+    size = 24 << 20
+
+    def disk(_):
+        free = size - world.journal.disk_bytes
+        return types.SimpleNamespace(f_bavail=free, f_frsize=1, f_blocks=size)
+
+    monkeypatch.setattr(os, "statvfs", disk)
+    for _ in range(120):
+        world.poll()
+        answer = world.front.submit(bytes(400_000), is_read=False)
+        assert not answer.done() and world.journal.disk_bytes <= size // 2
+        world.calls = ()
+        world.poll()
+        if world.wants_checkpoint:
+            world.save()
+
+
+def test_the_listener_outlasts_a_lack_of_descriptors(monkeypatch):
+    errors = [OSError(errno.EMFILE, "Too many open files")]
+    accept = socket.socket.accept
+
+    def failing_once(listening):
+        if errors:
+            raise errors.pop()
+        return accept(listening)
+
+    monkeypatch.setattr(socket.socket, "accept", failing_once)
+    listener = Listener("secret", lambda link: link.send_bytes(b"served"))
+    assert Link.connect(f"{listener.port} secret").recv_bytes() == b"served" and not errors
+    listener.close()
 
 
 def test_a_full_journal_refuses_calls_until_checkpoints_cover_it(tmp_path):

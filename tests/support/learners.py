@@ -10,14 +10,16 @@ import pathlib
 import random
 import signal
 import sys
+import threading
 import time
 
 import numpy
+import pytest
 import torch
-from harness import wait_until
+from harness import HANG_SECONDS, wait_until
 
 import teson
-from teson.actor import Actor, endpoint
+from teson.actor import Actor, ActorError, endpoint
 
 
 @dataclasses.dataclass
@@ -111,8 +113,8 @@ class Learner(Actor):
         self.callback = lambda: None
 
     @endpoint
-    def keep_mapping(self):
-        self.log.append(collections.UserDict(input_ids=[1]))
+    def keep_lock(self):
+        self.log.append({"lock": threading.Lock()})
 
     @endpoint
     def group(self, key, sample=None):
@@ -258,6 +260,29 @@ class Prompts(Actor):
             self.first = iter(self.loaders[0])
             self.others[:] = [iter(each) for each in self.loaders[1:]]
             return self.take()
+
+
+def call(method, *args, **keywords):
+    return method.call_one(*args, **keywords).get(HANG_SECONDS)
+
+
+def error_of(method, *args, **keywords):
+    with pytest.raises(ActorError) as caught:
+        call(method, *args, **keywords)
+    return caught.value
+
+
+def plain_weights(*seeds):
+    """Trains the same model in a loop that does not use Tesón."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+    optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
+    for seed in seeds:
+        for item in batches(seed):
+            (model(item) - item.sum(1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.state_dict()
 
 
 def hash_of(weights):

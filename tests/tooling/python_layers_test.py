@@ -15,7 +15,7 @@ PACKAGE = SOURCE / "python/teson"
 LAYERS = """program wiring common replay moe reliability storage actor job torchrun training.loss
 training.models training.hf training.models.hooks training.models.export training.prepare training
 launch launch.compat launch.calls launch.runtime launch.files launch.tensor launch.state
-launch.data launch.step launch.job launch.current launch.main_process launch.integrations
+launch.data launch.step launch.job launch.current launch.serving launch.main_process launch.integrations
 launch.preflight launch.command launch.standby launch.worker replicated monarch""".split()
 TABLES = {
     "launch": "launch/compat.py",
@@ -103,12 +103,21 @@ def patches(tree, module, declared):
                 yield ast.unparse(node)
 
 
+def _bypasses_interface(name):
+    source = name.rpartition(".")[0]
+    is_interface = source in ("teson.launch.serving", "teson.launch.serving.worker")
+    is_module = (PACKAGE.parent / name.replace(".", "/")).with_suffix(".py").exists()
+    return f"{name}.".startswith("teson.launch.") and (is_module or not is_interface)
+
+
 def faults_of(text, module, declared):
     tree, is_launch = ast.parse(text), module.startswith("teson.launch.")
     for name in [*(name for name, _ in imports(tree, module)), *dynamic_imports(tree)]:
         is_barred = is_launch and f"{name}.".startswith("teson.training.")
         if name.startswith("teson.") and (is_barred or layer_of(name) > layer_of(module)):
             yield f"{module} may not import {name}"
+        if module.startswith("teson.replicated.") and _bypasses_interface(name):
+            yield f"{module} may reach launch only through teson.launch.serving, not {name}"
         if name.startswith("unittest") and module.startswith("teson.torchrun."):
             yield f"{module} may not patch through {name}"
     if table := TABLES.get(module.split(".")[1]):
@@ -148,6 +157,8 @@ def test_planted_faults_are_found(declared):
         "import torch\nCLASSES = [torch.Tensor]\nfor each in CLASSES: each.new = print",
     ):
         assert len(list(faults_of(planted, "teson.launch.state.x", declared))) == 1, planted
+    for planted in ("from teson.launch import current", "from teson.launch.serving import changes"):
+        assert len(list(faults_of(planted, "teson.replicated.x", declared))) == 1, planted
     for planted in ("module.Trainer.new = print", "from unittest import mock", "trainer._new"):
         assert len(list(faults_of(planted, "teson.torchrun.x", declared))) == 1, planted
 

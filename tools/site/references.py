@@ -31,7 +31,7 @@ API = {
     "The built-in trainer": ["teson.train", "teson.load"],
     "Changing a running job": ["teson.scale", "teson.drain"],
     "Actors": ["teson.actor.*", "teson.spmd.*", "teson.rdma.*"],
-    "Replicated actors": ["teson.replicated.pull_weights"],
+    "Replicated actors": ["teson.replicated.*"],
     "Jobs": ["teson.job.*"],
 }
 

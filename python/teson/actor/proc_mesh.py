@@ -198,6 +198,7 @@ class HostMesh(Mesh):
         gpus: Sequence[int] | None = None,
         options: Sequence[str] = (),
         journal_bytes_max: int = 8 << 30,
+        start_from: str | os.PathLike[str] | None = None,
         **kwargs: object,
     ) -> A:
         """Starts `cls(*args, **kwargs)` as a fault-tolerant training job on these hosts.
@@ -206,6 +207,7 @@ class HostMesh(Mesh):
         same `run_dir` resumes the actor. It takes the last GPUs of each host, one for each worker,
         unless `gpus` lists their numbers. `options` are further options of `teson launch`, and
         `journal_bytes_max` limits the disk space of the calls that are kept for a replay.
+        A new run begins with the checkpoint `start_from`, such as one of `save_checkpoint`.
         """
         services.check_program(self._program, self)
         mesh = higher.spawn_replicated(
@@ -220,6 +222,7 @@ class HostMesh(Mesh):
             gpus=gpus,
             options=options,
             journal_bytes_max=journal_bytes_max,
+            start_from=start_from and os.path.abspath(start_from),
         )
         return cast(A, mesh)
 

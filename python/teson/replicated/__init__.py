@@ -9,7 +9,8 @@ The manual is docs/guides/replicated_actors.md. A call takes this way:
 4. With its next request, the leader returns the answer. The sequencer syncs the call's outcome,
    and only then lets the front reply.
 
-placement.py gives the job its hosts and GPUs, from those of the program.
+placement.py gives the job its hosts and GPUs, from those of the program. The program steers the job
+only through job_client.py, and the workers use it only through teson.launch.serving.
 
 The workers' state has the number of the next call. So workers that resume from a checkpoint simply
 ask for the calls that came after it.
@@ -17,6 +18,8 @@ ask for the calls that came after it.
 Weights do not take this way: weights/ moves them from the leader straight to other actors.
 """
 
+from .metrics import log_metrics
+from .named_checkpoints import rewind, save_checkpoint
 from .weights import pull_weights
 
-__all__ = ["pull_weights"]
+__all__ = ["log_metrics", "pull_weights", "rewind", "save_checkpoint"]

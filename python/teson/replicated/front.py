@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
+import os
 import pickle
 from pathlib import Path
 from typing import Any
@@ -14,25 +16,34 @@ from teson.actor.errors import Relayed
 from teson.actor.future import in_thread
 from teson.actor.message import script
 from teson.common.encoding import codec
-from teson.launch.calls import Failure
+from teson.launch.serving import Failure
 
+from . import named_checkpoints
 from .host_agent import secret_of
+from .job_client import JobClient
 from .journal import DamagedJournal, Journal
-from .link import Greeting, Link, Listener, Request
+from .link import PULLS, Greeting, Link, Listener, Request
+from .metrics import MetricsLog
 from .placement import Plan, place
 from .pruning import Pruner
 from .sequencer import INTERRUPTIONS_MAX, Sequencer
 from .settings import Settings
 from .training_job import TrainingJob
-from .weights.protocol import ENDPOINT
+from .weights.protocol import ENDPOINT, Status
+from .weights.relay import PullRelay
 
 # When the program ends, the job gets this long to save. Then it finishes without the program.
 _EXIT_SECONDS = 3.0
+# A pull waits so long for earlier calls. Then it gets the version that was published before them.
+_PULL_SECONDS = 0.05
 
 
 def spawn(settings: Settings, cls: type, args: tuple[object, ...], kwargs: dict[str, Any]) -> Any:
     """Implements `HostMesh.spawn_replicated`."""
-    forwards = {ENDPOINT: _forward(ENDPOINT, is_read=True)}
+    forwards = {
+        ENDPOINT: concurrent_endpoint(_pull),
+        named_checkpoints.ENDPOINT: concurrent_endpoint(_save_checkpoint),
+    }
     for name in endpoints_of(cls):
         method = getattr(cls, name)
         if inspect.iscoroutinefunction(method) or method.takes_response_port:
@@ -51,6 +62,21 @@ def _forward(name: str, is_read: bool) -> Any:
         return await self._teson_call(name, args, kwargs, is_read)
 
     return concurrent_endpoint(forward)
+
+
+async def _pull(self: Front, name: str, requests: list[Any]) -> object:
+    server = self._teson_server
+    sequencer = server.sequencer
+    must_wait = sequencer.is_busy and not await in_thread(sequencer.wait_for_calls, _PULL_SECONDS)
+    if must_wait and await in_thread(server.pulls.ask, name, requests, sequencer.answered_call):
+        return Status.SENT
+    return await self._teson_call(ENDPOINT, (name, requests, must_wait), {}, is_read=True)
+
+
+async def _save_checkpoint(self: Front, name: str) -> str:
+    server = self._teson_server
+    number = server.sequencer.hold()  # before the front takes the caller's next call
+    return await in_thread(server.save_checkpoint, name, number)
 
 
 class Front(Actor):
@@ -97,7 +123,9 @@ class _Server:
 
     def __init__(self, settings: Settings, plan: Plan, constructor: bytes) -> None:
         self._constructor = constructor
+        self._run_dir = settings.run_dir
         self._in_container = plan.in_container
+        Path(settings.run_dir).mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             self._journal = Journal(Path(settings.run_dir, "journal"), settings.journal_bytes_max)
         except BlockingIOError:
@@ -105,10 +133,20 @@ class _Server:
                 f"another replicated actor is using '{settings.run_dir}'; stop that actor, or give "
                 "another run_dir"
             ) from None
-        self._job = TrainingJob(settings, plan)
-        pruner = Pruner(self._journal, settings.checkpoints, self._job.request_checkpoint)
+        client = self._client = JobClient(settings)
+        self._job = TrainingJob(settings, plan, client)
+        self._pruner = Pruner(self._journal, client)
         self._instance = context().actor_instance
-        self.sequencer = Sequencer(self._journal, pruner, self._instance.abort)
+        try:
+            _examine(self._journal)
+            if not self._journal.has_begun:
+                named_checkpoints.start_from(settings)
+            metrics = MetricsLog(Path(settings.run_dir, "logged"))
+            self.sequencer = Sequencer(self._journal, self._pruner, metrics, self._instance.abort)
+        except BaseException:
+            self._journal.close()
+            raise
+        self.pulls = PullRelay()
         self._listener = Listener(secret_of("link", settings.run_dir), self._serve)
         self._job.start(self._listener.port, self._on_end_of_job)
         # A task would be cancelled by a stop, which may be waiting for a job that has no hosts.
@@ -123,9 +161,20 @@ class _Server:
         environment = startup.environment(self._in_container)
         greeting = Greeting(environment, script.program, self._constructor, *history)
         link.send_bytes(pickle.dumps(greeting))
-        while True:
-            request = Request(*codec.decode(memoryview(link.recv_bytes())))
+        while (received := link.recv_bytes()) != PULLS:
+            request = Request(*codec.decode(memoryview(received)))
             link.send(self.sequencer.exchange(request, link.recv_bytes()).pieces())
+        self.pulls.hold(link)
+
+    def save_checkpoint(self, name: str, number: int | None) -> str:
+        earlier = len(self._client.failed_checkpoints())
+
+        def check() -> None:
+            if causes := self._client.failed_checkpoints()[earlier:]:
+                raise OSError(f"the checkpoint '{name}' was not written: {causes[-1]}")
+
+        with self.sequencer.checkpoint(number, check) as checkpoint:
+            return str(named_checkpoints.keep(checkpoint, self._run_dir, name))
 
     def _on_end_of_job(self, error: str | None) -> bool:
         """Returns whether the job is to start again."""
@@ -136,11 +185,34 @@ class _Server:
         return False
 
     def close(self, has_failed: bool) -> None:
-        """Lets the workers finish the accepted calls and save, unless the program is ending."""
+        """Lets the workers finish the accepted calls and save, unless the program is ending.
+
+        The sequencer must end before the job does, or it would start the job again. The journal's
+        lock is released last, so the next program cannot meet this one's links."""
         if process.is_running() and not has_failed:
             if failure := self.sequencer.wait_until_idle():  # The owner gets no report by now.
                 services.warn(f"'{self._instance.name}' stops with unanswered calls: {failure}")
         self.sequencer.end("the actor was stopped")
         self._job.stop(None if process.is_running() else _EXIT_SECONDS)
         self._listener.close()
+        self.pulls.hold(None)
+        with contextlib.suppress(OSError):
+            self._pruner.shrink()
         self._journal.close()
+
+
+def _examine(journal: Journal) -> None:
+    if journal.torn_bytes:
+        services.warn(
+            f"a crash has left the last {journal.torn_bytes:,} bytes of '{journal.folder}' "
+            "unfinished. They are dropped, and belong to no answered call"
+        )
+    device = journal.folder.stat().st_dev
+    with contextlib.suppress(OSError):
+        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+        own = (each for each in mounts if f" {os.major(device)}:{os.minor(device)} " in each)
+        if any(each.partition(" - ")[2].startswith("fuse.") for each in own):
+            services.warn(
+                f"'{journal.folder}' is on a FUSE file system. If that mounts a bucket, each call "
+                "uploads a file of the journal, and may not be durable; use a disk or NFS"
+            )

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from teson.actor import Actor, concurrent_endpoint, endpoint, native
+from teson.actor import Actor, concurrent_endpoint, context, endpoint, native
 from teson.actor.future import in_thread
 from teson.actor.startup import gpus
 from teson.program import PROGRAM
@@ -71,6 +71,7 @@ class HostAgent(Actor):
 
     def __init__(self, run_dir: str) -> None:
         self._run_dir = run_dir
+        self._abort = context().actor_instance.abort
         self._entrance = Entrance()
         self._serving: asyncio.Task[None] | None = None
 
@@ -85,6 +86,12 @@ class HostAgent(Actor):
             self._serving.cancel()
         environment = job_environment(self._run_dir, await self._entrance.port(), share)
         self._serving = asyncio.create_task(self._serve(address, host, environment))
+        self._serving.add_done_callback(self._on_end)
+
+    def _on_end(self, task: asyncio.Task[None]) -> None:
+        """The placement replaces an agent that has failed."""
+        if not task.cancelled():
+            self._abort(f"cannot run `teson host`: {task.exception()!r}")
 
     async def _serve(self, address: str, host: str, environment: dict[str, str]) -> None:
         log = Path(self._run_dir, "logs", f"host-{host.replace('/', '-')}.log")

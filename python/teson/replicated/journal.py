@@ -20,7 +20,9 @@ _MAGIC = b"TESONJR1"
 _FIELDS = struct.Struct("<8sQQQQ")  # the magic, kind, call number, payload size and its checksum
 _HEADER_BYTES = _FIELDS.size + 8  # The fields' own checksum follows them.
 _SUFFIX = ".calls"
-_SEGMENTS = 32  # A full journal has about this many, which are pruned one by one.
+_SEGMENTS = 32  # A full journal has at least about this many, which are pruned one by one.
+_SEGMENT_BYTES_MAX = 16 << 20
+_MARK = struct.Struct("<QQ")  # a segment's first call, and the bytes that are synced in it
 # A call is accepted only if this much disk space remains allocated for outcomes.
 _RESERVE_BYTES = 1 << 20
 # A smaller record counts as this large, so the journal's limit also bounds its index.
@@ -63,7 +65,7 @@ class _Segment:
 @functools.cache
 def _hash_function() -> Any:
     function = ctypes.CDLL(str(LIBRARY)).teson_hash
-    function.argtypes = [ctypes.c_char_p, ctypes.c_size_t]
+    function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
     function.restype = ctypes.c_uint64
     return function
 
@@ -71,6 +73,10 @@ def _hash_function() -> Any:
 def checksum(data: bytes) -> int:
     """Returns the XXH3-64 hash, as in checkpoints."""
     return int(_hash_function()(data, len(data)))
+
+
+def checksum_at(address: int, size: int) -> int:
+    return int(_hash_function()(address, size))
 
 
 def _header(kind: Kind, number: int, payload: bytes) -> bytes:
@@ -127,6 +133,9 @@ class Journal:
     """An append-only log in a folder. The journal has the calls from `first` to before `end`.
 
     Each append is synced before the next one begins, so a crash can tear only the last record.
+    Only then does the file `synced` learn the new end. So a record before that mark is never torn,
+    and if it is invalid or missing, the journal is damaged.
+
     Only one thread may use a journal at a time."""
 
     def __init__(self, folder: Path, bytes_max: int) -> None:
@@ -135,7 +144,9 @@ class Journal:
         self.bytes_max = bytes_max
         self.end = 0
         self._segments: list[_Segment] = []
+        self.torn_bytes = 0  # of the record that a crash has left unfinished
         self._file = -1  # of the last segment
+        self._mark = -1
         self._allocated = 0  # the size of that file, which ends with zeros
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -144,6 +155,8 @@ class Journal:
             paths = sorted(folder.glob("[0-9]" * 16 + _SUFFIX))
             for path in paths:
                 self._load(path, is_last=path == paths[-1])
+            self._mark = os.open(folder / "synced", os.O_RDWR | os.O_CREAT, 0o600)
+            self._check_mark()
             if self._segments:
                 self._open_last()
         except BaseException:
@@ -162,6 +175,27 @@ class Journal:
     def size(self) -> int:
         """The bytes that count towards `bytes_max`."""
         return sum(each.charged_bytes for each in self._segments)
+
+    @property
+    def disk_bytes(self) -> int:
+        return sum(each.end for each in self._segments)
+
+    def _check_mark(self) -> None:
+        """A power failure may have left an older mark, or none. The journal is then longer."""
+        data = os.pread(self._mark, _MARK.size + 8, 0)
+        if data[_MARK.size :] != checksum(data[: _MARK.size]).to_bytes(8, "little"):
+            return
+        first, end = _MARK.unpack_from(data)
+        last = self._segments[-1] if self._segments else None
+        if not last or (last.first, last.end) < (first, end):
+            found = last.end if last and last.first == first else 0
+            problem = f"{end} bytes were synced, but only {found} are valid"
+            raise self._damaged(self.folder / f"{first:016}{_SUFFIX}", problem)
+
+    def _move_mark(self) -> None:
+        fields = _MARK.pack(self._segments[-1].first, self._segments[-1].end)
+        with contextlib.suppress(OSError):  # The record is durable, and an older mark stays true.
+            os.pwrite(self._mark, fields + checksum(fields).to_bytes(8, "little"), 0)
 
     def _damaged(self, path: Path, problem: str) -> DamagedJournal:
         return DamagedJournal(
@@ -185,6 +219,9 @@ class Journal:
             segment.add(record)
         if _is_damaged_from(path, segment.end, may_be_torn=is_last):
             raise self._damaged(path, f"the record at byte {segment.end} is not valid")
+        with path.open("rb") as file:
+            file.seek(segment.end)
+            self.torn_bytes = len(file.read().rstrip(b"\0"))
 
     def _open_last(self) -> None:
         """Cuts off whatever follows the last segment's records."""
@@ -212,8 +249,8 @@ class Journal:
         path = self.folder / f"{first:016}{_SUFFIX}"
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
         try:
-            _sync_folder(self.folder)
-            _sync_folder(self.folder.parent)
+            sync_folder(self.folder)
+            sync_folder(self.folder.parent)
         except OSError:
             path.unlink()
             raise
@@ -222,10 +259,13 @@ class Journal:
         self.end = first
         self._open_last()
 
-    def add_call(self, call: bytes) -> int:
-        """Returns the number of the call, once it is durable. After an OSError, it is not there."""
+    def add_call(self, call: bytes, limit: int | None = None) -> int:
+        """Returns the number of the call, once it is durable. After an OSError, it is not there.
+
+        `limit` is the size to which the journal can grow, if that is less than `bytes_max`."""
         last = self._segments[-1]
-        if last.charged_bytes >= self.bytes_max // _SEGMENTS and self.end > last.first:
+        segment_bytes = min((limit or self.bytes_max) // _SEGMENTS, _SEGMENT_BYTES_MAX)
+        if last.charged_bytes >= segment_bytes and self.end > last.first:
             self.begin_segment(self.end)
         self._append(Kind.CALL, self.end, call, _RESERVE_BYTES)
         self.end += 1
@@ -257,6 +297,7 @@ class Journal:
         record = _parse_header(header, segment.end)
         assert record
         segment.add(record)
+        self._move_mark()
 
     def has(self, kind: Kind, number: int) -> bool:
         return any((kind, number) in each.records for each in reversed(self._segments))
@@ -272,6 +313,11 @@ class Journal:
                 return payload
         return None
 
+    def last_outcome(self) -> int:
+        """Returns the number of the latest call that has an outcome, or else 0."""
+        numbers = range(self.end - 1, self.first - 1, -1)
+        return next((each for each in numbers if self.has(Kind.OUTCOME, each)), 0)
+
     def first_trusted_call(self) -> int:
         """Returns the first call after the job's last rollback for faulty hardware, or else 0."""
         path = self.folder / "rolled_back"  # The job's controller empties this file.
@@ -286,10 +332,12 @@ class Journal:
         while len(self._segments) > 1 and self._segments[1].first <= covered and self.size > size:
             self._segments[0].path.unlink(missing_ok=True)
             del self._segments[0]
-            _sync_folder(self.folder)  # A crash must not leave a gap between segments.
+            sync_folder(self.folder)  # A crash must not leave a gap between segments.
 
     def close(self) -> None:
         self._close_last()
+        if self._mark >= 0:
+            os.close(self._mark)
         os.close(self._lock)
 
 
@@ -302,7 +350,7 @@ def _write_at(file: int, offset: int, pieces: list[bytes]) -> None:
         written -= len(piece)
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
     handle = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(handle)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import math
-from pathlib import Path
 from typing import Any
 
 from teson.actor.startup.gpus import Request
-from teson.program import config_value
 
 from .host_agent import GpuShare, Machine
+from .job_client import JobClient
 from .settings import Settings
 
 
@@ -49,10 +47,9 @@ def gpu_request(settings: Settings, machines: list[Machine]) -> Request | None:
 def _stays_on_cpus(settings: Settings) -> bool:
     """The options may say so, and a run that has begun on CPUs stays there."""
     device = settings.value_of("train.device")
-    with contextlib.suppress(OSError):
-        if not device and Path(settings.run_dir, "metrics.jsonl").stat().st_size:
-            config = Path(settings.run_dir, "config.toml").read_text()
-            device = config_value(config, "train", "device")
+    job = JobClient(settings)
+    if not device and job.has_taken_steps():
+        device = job.setting("train", "device")
     return device == "cpu"
 
 

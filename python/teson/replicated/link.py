@@ -10,6 +10,7 @@ import select
 import socket
 import struct
 import threading
+import time
 from collections.abc import Sequence
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import answer_challenge, deliver_challenge
@@ -23,10 +24,12 @@ VARIABLE = "TESON_REPLICATED_LINK"
 # The front holds a request for this long, so an idle leader soon notices a stop or a replacement.
 WAIT_SECONDS = 0.25
 NO_CALL = 0  # Call 0 is the constructor, which no order contains.
+PULLS = b"pulls"  # Instead of a Request: this link is to carry pulls (weights/relay.py).
 
 LENGTH = struct.Struct("<Q")
 _ORDER = struct.Struct("<qQ")  # the key, and the size of the outcome
 _HANDSHAKE_SECONDS = 30.0
+_RETRY_SECONDS = 0.1
 
 
 class Greeting(NamedTuple):
@@ -140,6 +143,7 @@ class Listener:
     def __init__(self, secret: str, serve: Callable[[Link], None]) -> None:
         self._serve = serve
         self._secret = secret
+        self._is_closed = False
         self._socket = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
         self.port: int = self._socket.getsockname()[1]
         threading.Thread(target=self._accept, name="replicated listener", daemon=True).start()
@@ -149,10 +153,11 @@ class Listener:
             while True:
                 try:
                     connection, _ = self._socket.accept()
-                except ConnectionError:
+                except OSError:  # The process may be out of descriptors for a while.
+                    if self._is_closed:
+                        return
+                    time.sleep(_RETRY_SECONDS)
                     continue
-                except OSError:  # The listener has been closed.
-                    return
                 threading.Thread(target=self._run, args=(connection,), daemon=True).start()
 
     def _run(self, connection: socket.socket) -> None:
@@ -165,4 +170,5 @@ class Listener:
                 pass  # The same worker or the next leader repeats the request.
 
     def close(self) -> None:
+        self._is_closed = True
         self._socket.shutdown(socket.SHUT_RDWR)

@@ -11,9 +11,9 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import ipaddress
 import re
 import time
-from pathlib import Path
 from typing import Any, Callable, NamedTuple, TypeVar
 
 from teson.actor import (
@@ -35,12 +35,13 @@ from teson.actor.future import Future, in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
 from teson.actor.startup import gpus
-from teson.program import config_value
 
-from . import admin, layout, tunnel
+from . import layout, tunnel
 from .host_agent import GpuShare, HostAgent, describe_machine
+from .job_client import Ask, JobClient
 from .settings import Settings
-from .shortage import Shortage, Verdict, avoided_hosts
+from .shortage import Shortage, Verdict
+from .weights.grouping import is_encrypted
 
 _LOOK_SECONDS = 1.0  # between two looks at the job's size, or for a spare
 _SESSION_SECONDS = 0.1  # between two looks for the job's next controller
@@ -56,6 +57,7 @@ class Plan(NamedTuple):
     options: list[str]  # of `teson launch`
     gpus: GpuShare | None  # to which its controller is limited
     in_container: bool
+    variables: dict[str, str]  # for its environment, unless the user has set them
 
 
 def place(settings: Settings) -> Plan:
@@ -78,7 +80,7 @@ def _as_this_actor(function: Callable[..., T], /, *args: object, **kwargs: objec
     return in_thread(contextvars.copy_context().run, function, *args, **kwargs)
 
 
-async def _hosts_with_workers(ask: admin.Ask) -> set[str]:
+async def _hosts_with_workers(ask: Ask) -> set[str]:
     meshes = (await ask("ps"))["meshes"]
     return {each["host"] for mesh in meshes if mesh["name"] == "workers" for each in mesh["procs"]}
 
@@ -98,6 +100,7 @@ class _Host:
 class Placement(Actor):
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
+        self._job = JobClient(settings)
         self._owner = services.own_proc, context().actor_instance.number
         self._hosts: list[_Host] = []
         self._share: GpuShare | None = None
@@ -112,7 +115,7 @@ class Placement(Actor):
         return True  # `_keep` learns of the failure from its own call.
 
     @endpoint
-    async def prepare(self) -> tuple[list[str], GpuShare | None, bool]:
+    async def prepare(self) -> tuple[list[str], GpuShare | None, bool, dict[str, str]]:
         """Returns the other fields of a Plan."""
         settings = self._settings
         hosts = settings.hosts
@@ -128,13 +131,17 @@ class Placement(Actor):
             reserving = controller().reserve_gpus.call_one(hosts, request, self._owner)
             self._share = GpuShare(len(request.names), await in_thread(result_of, reserving))
         options = layout.device_options(settings, self._share, is_local)
+        _, address = await in_thread(process.own_address)
         if is_local:
-            return options, self._share, False
+            # A job on one host keeps NCCL to loopback, but generators may be on other hosts.
+            is_alone = ipaddress.ip_address(address).is_loopback
+            may_broadcast = self._share and not is_alone and not await in_thread(is_encrypted)
+            variables = {"NCCL_SOCKET_IFNAME": "^lo,docker"} if may_broadcast else {}
+            return options, self._share, False, variables
         given = await controller().options_of.call_one(hosts)
         self._spare_seconds = given.get("spare_timeout", _SPARE_SECONDS)
-        _, address = await in_thread(process.own_address)
         options += layout.cluster_options(settings, address, given)
-        return options, None, bool(given.get("container"))
+        return options, None, bool(given.get("container")), {}
 
     @endpoint
     async def start(self, link_port: int) -> str:
@@ -149,13 +156,19 @@ class Placement(Actor):
 
     @concurrent_endpoint
     async def failure(self) -> str:
-        """Returns the cause and the remedy, once the job cannot go on for lack of hosts."""
+        """Returns the cause and the remedy, once the job cannot get its hosts."""
         return await self._failure
 
     def _run(self, coroutine: Any) -> None:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._on_task_end)
+
+    def _on_task_end(self, task: asyncio.Task[None]) -> None:
+        """Without this task the job would wait for a host for ever."""
+        self._tasks.discard(task)
+        if not task.cancelled() and task.exception() and not self._failure.done():
+            self._failure.set_result(f"it cannot keep its hosts: {task.exception()!r}")
 
     async def _start_agent(self, host: _Host) -> HostAgent:
         """Waits for a spare if the host is lost, and raises RuntimeError if none comes."""
@@ -200,17 +213,15 @@ class Placement(Actor):
 
     async def _follow_job(self) -> None:
         """Sends the agents to each new controller of the job, and lends it the hosts it wants."""
-        run_dir = self._settings.run_dir
         while True:
             with contextlib.suppress(OSError):
-                async with admin.connect(run_dir) as ask:
+                async with self._job.connect() as ask:
                     await ask("size")  # By now the controller has written its address.
-                    address = Path(run_dir, "controller").read_text()
+                    address = self._job.controller_address()
                     if address != self._job_address:
                         self._job_address = address
                         await asyncio.gather(*map(self._join, self._hosts))
-                    config = Path(run_dir, "config.toml").read_text()
-                    replicas_min = config_value(config, "cluster", "min_replicas") or 1
+                    replicas_min = self._job.setting("cluster", "min_replicas") or 1
                     shortage = Shortage(replicas_min, self._spare_seconds)
                     while True:
                         size = await ask("size")
@@ -219,7 +230,7 @@ class Placement(Actor):
                         await asyncio.sleep(_LOOK_SECONDS)
             await asyncio.sleep(_SESSION_SECONDS)
 
-    async def _resize(self, ask: admin.Ask, size: dict[str, Any]) -> None:
+    async def _resize(self, ask: Ask, size: dict[str, Any]) -> None:
         """The job wants a further host after `teson scale` or `drain`, or for an unhealthy one."""
         missing = size.get("hosts_wanted", 0) - len(self._hosts)
         borrowed = [host for host in self._hosts if host.is_borrowed and host.agent]
@@ -231,9 +242,7 @@ class Placement(Actor):
                 self._warn(f"gives the spare host '{host.name}' back")
                 await self._stop_agent(host)
 
-    async def _end_long_wait(
-        self, ask: admin.Ask, size: dict[str, Any], shortage: Shortage
-    ) -> None:
+    async def _end_long_wait(self, ask: Ask, size: dict[str, Any], shortage: Shortage) -> None:
         run_dir = self._settings.run_dir
         lost = [host.problem for host in self._hosts if host.problem]
         verdict = shortage.judge(size, len(self._hosts), len(lost), time.monotonic())
@@ -250,7 +259,10 @@ class Placement(Actor):
                 )
                 await ask("undrain", host=host)
         elif verdict == Verdict.FAIL and not self._failure.done():
-            causes = "; ".join(lost or avoided_hosts(run_dir, size)) or "a host is unhealthy"
+            avoided = [f"host '{host}' is drained" for host in size["drained"]]
+            for host, reason in self._job.unhealthy_hosts().items():
+                avoided.append(f"host '{host}' is unhealthy: {reason}")
+            causes = "; ".join(lost or avoided) or "a host is unhealthy"
             remedy = "--spares or on other hosts" + ("" if lost else ", or with --health observe")
             self._failure.set_result(
                 f"it has too few hosts to run its calls, and the program has no spare: {causes}. "

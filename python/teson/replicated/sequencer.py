@@ -5,14 +5,18 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
+from collections.abc import Iterator
 from concurrent.futures import Future, InvalidStateError
 from typing import Callable, NamedTuple
 
 from teson.actor import SupervisionError, services
 from teson.common.encoding import codec
 
+from .job_client import Checkpoint
 from .journal import DamagedJournal, Journal, Kind
 from .link import NO_CALL, WAIT_SECONDS, Order, Request
+from .metrics import MetricsLog
+from .named_checkpoints import ORIGIN_FILE
 from .pruning import Pruner
 
 INTERRUPTIONS_MAX = 10
@@ -32,9 +36,20 @@ class Sequencer:
     """Any thread may call the methods. `on_failure` gets the reason why the actor cannot go on.
 
     A call is synced to the journal before any worker sees it, and its outcome before its caller
-    gets the answer. So the workers can reach any answered state again, from any checkpoint."""
+    gets the answer. So the workers can reach any answered state again, from any checkpoint.
 
-    def __init__(self, journal: Journal, pruner: Pruner, on_failure: Callable[[str], None]) -> None:
+    The leader gets call n + 1 only in the exchange that delivers the answer to call n, or later. So
+    at most one call has run without an outcome in the journal. A call is marked as void only when
+    the workers ask for it, since only then is it certain that their state lacks the call."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        pruner: Pruner,
+        metrics: MetricsLog,
+        on_failure: Callable[[str], None],
+    ) -> None:
+        self._metrics = metrics
         self._journal = journal
         self._pruner = pruner
         self._on_failure = on_failure
@@ -51,6 +66,15 @@ class Sequencer:
         self._interruptions = 0  # of jobs in a row that have answered no caller
         self._fatal: dict[int, str] = {}  # by key: why the job has failed within that call
         self._failure: str | None = None
+        self._first_own_call = journal.end  # Earlier programs have made the calls before this one.
+        self._has_named_void = False
+        self._holds: list[int] = []  # No call from the least of these numbers on may run.
+        self.answered_call = 0  # the latest journaled call that has an outcome
+        if journal.has_begun:
+            last = self.answered_call = journal.last_outcome()
+            metrics.open(end=last + 1)
+            # The program may have died between this outcome and its metrics.
+            self._log(last, journal.read(Kind.OUTCOME, last) or b"", is_read=False)
 
     def submit(self, call: bytes, is_read: bool) -> Future[bytes]:
         """Returns the future of the encoded answer."""
@@ -117,6 +141,10 @@ class Sequencer:
             is_kept = key >= journal.first or (key == 0 and journal.first == 1)
             if is_kept and not journal.has(Kind.OUTCOME, key):
                 journal.add_outcome(key, request.outcome)
+                self._log(key, request.outcome, is_read=False)
+            elif key in self._reads:
+                self._log(request.number - 1, request.outcome, is_read=True)
+            self.answered_call = max(self.answered_call, key)
             self._has_answered |= key in self._pending
             self._finish(key, answer)
         # A checkpoint can have a call whose answer never arrived.
@@ -126,12 +154,22 @@ class Sequencer:
             self._finish(last, RuntimeError("the call has taken effect, but its answer was lost"))
         self._needed = request.number
         self._pruner.note(request.step, request.number)
+        if request.number in self._holds:
+            self._pruner.want(request.number)
         self._changed.notify_all()
+
+    def _log(self, number: int, outcome: bytes, is_read: bool) -> None:
+        try:
+            self._metrics.add(number, outcome, is_read)
+        except OSError as error:
+            services.warn(f"cannot write the metrics of call {number}: {error}")
 
     def _begin(self, number: int) -> None:
         self._journal.begin_segment(number)
         self._needed = self._seen_end = number
-        if number > 1:
+        self._first_own_call = number
+        self._metrics.open(end=number)
+        if number > 1 and not (self._journal.folder / ORIGIN_FILE).exists():
             services.warn(
                 f"'{self._journal.folder}' has no journal, so the actor goes on from its newest "
                 f"checkpoint. Any call after call {number - 1} is lost"
@@ -145,14 +183,15 @@ class Sequencer:
         for key, read in itertools.islice(self._reads.items(), 1):
             if read.after <= number:
                 return key
-        return number if number < self._journal.end else NO_CALL
+        return number if number < min([self._journal.end, *self._holds]) else NO_CALL
 
     def _order(self, key: int) -> Order:
         if key < 0:
             self._running = key
             return Order(key, call=self._reads[key].call)
         self._seen_end = max(self._seen_end, key + 1)
-        # Only now is it certain that no checkpoint has the effect of a fatal call.
+        if key < self._first_own_call and not self._journal.has(Kind.OUTCOME, key):
+            self._leave_out(key)
         if (reason := self._fatal.pop(key, None)) and not self._journal.has(Kind.OUTCOME, key):
             self._journal.add_outcome(key, _VOID)
             self._finish(key, _void(reason))
@@ -162,6 +201,19 @@ class Sequencer:
         self._running = key
         call = self._pending[key].call if key in self._pending else b""
         return Order(key, outcome or b"", call or self._journal.read(Kind.CALL, key) or b"")
+
+    def _leave_out(self, key: int) -> None:
+        """An earlier program has given this call up, perhaps since the call never returns."""
+        if not self._has_named_void:
+            self._has_named_void = True
+            name = _endpoint_of(self._journal.read(Kind.CALL, key) or b"")
+            later = self._first_own_call - key - 1
+            others = f" and {later} later calls" if later else ""
+            services.warn(
+                f"the last program has ended without an answer to call {key} ({name}){others}. "
+                "Such calls are left out"
+            )
+        self._journal.add_outcome(key, _VOID)
 
     def _finish(self, key: int, result: bytes | Exception) -> None:
         if self._running == key:
@@ -195,6 +247,50 @@ class Sequencer:
             self._interruptions = 1 if has_answered else self._interruptions + 1
             return self._interruptions < INTERRUPTIONS_MAX
 
+    def wait_for_calls(self, seconds: float) -> bool:
+        """Returns whether the journaled calls so far have been answered within this time."""
+        with self._changed:
+            end = self._journal.end
+            return self._changed.wait_for(lambda: self._needed >= end, seconds)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a read would have to wait for a journaled call, or for a replay."""
+        return self._needed < self._journal.end
+
+    def hold(self) -> int | None:
+        """Keeps later calls from running until `checkpoint` ends, and returns its argument."""
+        with self._changed:
+            if not self._journal.has_begun:
+                return None
+            self._holds.append(self._journal.end)
+            return self._journal.end
+
+    @contextlib.contextmanager
+    def checkpoint(self, number: int | None, check: Callable[[], None]) -> Iterator[Checkpoint]:
+        """Waits for a checkpoint with just the calls before `hold`. Raises SupervisionError.
+
+        `check` is called meanwhile, and raises to end the wait."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._journal.has_begun or self._failure)
+            number = self.hold() if number is None else number
+        try:
+            while not (found := self._wait_for_checkpoint(number)):
+                check()
+            yield found
+        finally:
+            with self._changed:
+                if number is not None:
+                    self._holds.remove(number)
+                self._changed.notify_all()
+
+    def _wait_for_checkpoint(self, number: int | None) -> Checkpoint | None:
+        with self._changed:
+            self._changed.wait(WAIT_SECONDS)
+            if self._failure or number is None:
+                raise SupervisionError(self._failure)
+            return self._pruner.checkpoint_before(number)
+
     def wait_until_idle(self) -> str | None:
         """Waits until all calls have been answered, or else returns why the actor has failed."""
         with self._changed:
@@ -216,6 +312,13 @@ class Sequencer:
             while self._early:
                 self._accept(*self._early.pop())
             self._changed.notify_all()
+
+
+def _endpoint_of(call: bytes) -> str:
+    """Decodes only the name, since the arguments may need the workers' libraries."""
+    start = len(codec.encode(()))
+    name = call[start + len(codec.encode("")) :]
+    return name[: int.from_bytes(call[start + 1 : start + 9], "little")].decode(errors="replace")
 
 
 def _void(reason: str) -> RuntimeError:

@@ -23,7 +23,7 @@ _REFUSED_OPTIONS = {
     "--check": _ENDS_THE_JOB,
     "--dry-run": _ENDS_THE_JOB,
     "--start-anew": _LOSES_CALLS,
-    "--rewind": _LOSES_CALLS,
+    "--rewind": "call teson.replicated.rewind before the spawn",
     "--gpus-per-node": "give gpus=",
     **dict.fromkeys(("--nodes", "--hosts", "--spares", "--on", "--sbatch"), _OF_THE_PROGRAM),
     **dict.fromkeys(("--listen", "--from-here", "--container"), _OF_THE_PROGRAM),
@@ -41,6 +41,7 @@ class Settings:
     gpus: Sequence[int] | None
     options: Sequence[str]
     journal_bytes_max: int
+    start_from: str | None = None
 
     def __post_init__(self) -> None:
         if "://" in self.run_dir:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import enum
-from pathlib import Path
 from typing import Any
 
 # Once a host is there, the job's controller needs a moment to start a replica on it.
@@ -47,13 +45,3 @@ class Shortage:
             self._since = None
             return Verdict.UNDRAIN
         return Verdict.FAIL
-
-
-def avoided_hosts(run_dir: str, size: dict[str, Any]) -> list[str]:
-    """Says why the job does not use some of its hosts."""
-    reasons = [f"host '{host}' is drained" for host in size["drained"]]
-    with contextlib.suppress(OSError):
-        for line in Path(run_dir, "bad_hosts.tsv").read_text(errors="replace").splitlines():
-            fields = line.split("\t")
-            reasons.append(f"host '{fields[0]}' is unhealthy: {fields[-1]}")
-    return reasons

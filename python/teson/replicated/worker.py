@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import pickle
-import sys
 import time
-from functools import partial
-from types import FrameType
-from typing import Callable
 
 from teson.actor import services, startup
 from teson.actor.message import script
 from teson.common.encoding import codec
-from teson.launch import Refusal, current
-from teson.launch.runtime import process
-from teson.launch.step.loop_scope import LoopScope
-from teson.launch.step.rounds import Claims, Item, Round, RoundKind
-from teson.launch.step.runner import StepRunner
+from teson.launch.serving import Refusal
+from teson.launch.serving.worker import ServingWorker
 
 from .calling import Answer, Callee
-from .link import NO_CALL, VARIABLE, WAIT_SECONDS, Greeting, Link, Order, Request
+from .link import NO_CALL, PULLS, VARIABLE, WAIT_SECONDS, Greeting, Link, Order, Request
+from .weights.publisher import Publisher
 
 # After this long without a reply, the leader ends its round, so that nobody takes it for hung.
 _REPLY_SECONDS = 4 * WAIT_SECONDS
@@ -42,6 +35,12 @@ class FrontClient:
         self._link = Link.connect(self._description)
         greeting: Greeting = pickle.loads(self._link.recv_bytes())
         return greeting
+
+    def connect_for_pulls(self) -> Link:
+        link = Link.connect(self._description)
+        link.recv_bytes()  # the greeting
+        link.send_bytes(PULLS)
+        return link
 
     def exchange(self, request: Request, answer: Answer | None) -> bytes:
         """Returns an encoded Order, or nothing if the front has not replied yet.
@@ -74,7 +73,8 @@ class FrontClient:
 class ServiceReports:
     """The leader tells the controller that it serves, and how long it has waited for calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, worker: ServingWorker) -> None:
+        self._worker = worker
         self._waiting_seconds = 0.0
         self._due = 0.0
 
@@ -84,47 +84,43 @@ class ServiceReports:
         if time.monotonic() < self._due:
             return
         is_idle = request.takes_call and bool(reply) and Order.of(reply).key == NO_CALL
-        process.worker().library.teson_script_served(request.number, self._waiting_seconds, is_idle)
+        self._worker.report_service(self._waiting_seconds, is_idle)
         self._waiting_seconds = 0.0
         self._due = time.monotonic() + _REPORT_SECONDS
 
 
 class CallLoop:
-    """Fetches and runs calls. One iteration of the job's loop lasts until the next step."""
+    """Fetches and runs calls. One iteration of the job's loop lasts until the next step.
 
-    def __init__(self, runner: StepRunner, front: FrontClient, callee: Callee) -> None:
-        self._runner = runner
-        self._workers = runner.workers
+    Every worker holds an answer until a poll has brought a reply. So if the leader dies in a poll,
+    the next leader delivers the same answer."""
+
+    def __init__(self, front: FrontClient, greeting: Greeting) -> None:
         self._front = front
-        self._callee = callee
-        self._reports = ServiceReports()
-        self._answer: Answer | None = callee.answer_of_constructor  # until the front has it
-        self._claims: Claims = {}  # on the call that has just run
+        self._worker = ServingWorker()
+        self._publisher = Publisher(self._worker, front.connect_for_pulls)
+        self._callee = Callee(self._worker, greeting, self._publisher)
+        self._reports = ServiceReports(self._worker)
+        self._answer: Answer | None = self._callee.answer_of_constructor  # until the front has it
+        self._call_seconds = 0.0
 
     def run(self) -> None:
-        """Returns once the job has been stopped and saved."""
-        scope = LoopScope("the replicated actor", _frame_with(self._callee.instance))
-        for _ in self._runner.script.loop(itertools.count(), scope):
-            if self._workers.rehearses:
-                self._callee.clean_up()
-                self._workers.end()
+        """Ends the process once the job has been stopped and saved."""
+        for _ in self._worker.iterations():
             self._run_until_step()
 
-    @property
-    def _committed_steps(self) -> int:
-        return self._workers.step + self._workers.empty_steps
-
     def _run_until_step(self) -> None:
-        steps = self._committed_steps
+        worker = self._worker
+        steps = worker.steps
         order = Order(NO_CALL)
-        while self._committed_steps == steps:
+        while worker.steps == steps:
             order, needs_step = self._poll(takes_call=True)
             if order.key != NO_CALL:
+                began = time.monotonic()
                 self._answer = self._callee.run(order)
-                has_raised = bool(self._answer and self._answer.failure)
-                self._claims = {"whether the endpoint has raised an exception": has_raised}
-            if needs_step and self._committed_steps == steps:
-                self._round(RoundKind.empty_step, lambda _: b"")
+                self._call_seconds = time.monotonic() - began
+            if needs_step and worker.steps == steps:
+                worker.take_empty_step()
         if order.key != NO_CALL:  # The caller need not wait for a checkpoint or a replacement.
             self._poll(takes_call=False)
 
@@ -133,42 +129,25 @@ class CallLoop:
 
         The order's views are valid only until the next poll."""
 
-        def exchange(_: Item) -> bytes:
+        def exchange() -> bytes:
+            self._publisher.publish(self._call_seconds)
             answer = self._answer
             request = Request(
-                number=self._callee.state.next_call,
-                step=self._committed_steps,
+                number=self._worker.next_call,
+                step=self._worker.steps,
                 takes_call=takes_call,
                 answered=answer.key if answer else None,
-                outcome=codec.encode(answer.outcome) if answer and answer.outcome else b"",
+                outcome=answer.receipt.encode() if answer and answer.receipt else b"",
             )
             began = time.monotonic()
             reply = self._front.exchange(request, answer)
             self._reports.note(request, reply, time.monotonic() - began)
             return reply
 
-        sharding = self._runner.sharding
-        compute = partial(sharding.compute_wave, RoundKind.once, exchange) if sharding else exchange
-        reply, needs_step = self._round(RoundKind.poll, compute)
+        reply, needs_step = self._worker.poll(exchange)
         if reply:
             self._answer = None
-        return Order.of(reply) if reply else Order(NO_CALL), bool(needs_step)
-
-    def _round(self, kind: RoundKind, compute: Callable[[Item], bytes]) -> list[bytes]:
-        claims: Claims = {
-            "call": "the end of a call",
-            "the number of calls": self._callee.state.next_call,
-            **self._claims,
-        }
-        self._claims = {}
-        return self._runner.script.broadcast(Round(kind, claims, [None], compute))
-
-
-def _frame_with(instance: object) -> FrameType:
-    """Returns a frame in which the job finds the actor's loaders and iterators.
-
-    With the loop's own frame, the loop's variables would count as the actor's state."""
-    return sys._getframe()
+        return Order.of(reply) if reply else Order(NO_CALL), needs_step
 
 
 def main() -> None:
@@ -181,9 +160,7 @@ def main() -> None:
         "do so again; let the other actor call this one"
     )
     script.adopt(greeting.program)
-    runner = current.runner()
-    runner.workers.has_witnesses = False
-    CallLoop(runner, front, Callee(runner, greeting)).run()
+    CallLoop(front, greeting).run()
 
 
 if __name__ == "__main__":

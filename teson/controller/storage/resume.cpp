@@ -10,6 +10,7 @@
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/serves_calls.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
@@ -88,7 +89,8 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
     journal.warning(pass_over(store, skipped));
   if (newest->checkpoint)
     journal.begins_after(static_cast<std::int64_t>(newest->checkpoint->meta().step));
-  if (!newest->checkpoint && journal.committed_before() > 0) {
+  // A replicated actor replays its journal, and so loses nothing.
+  if (!newest->checkpoint && journal.committed_before() > 0 && !job::serves_calls(config)) {
     journal.warning(fmt::format(
         "the run had committed step {}, but '{}' holds no checkpoint: it begins again at step 1",
         journal.committed_before(), store.root().string()));

@@ -25,6 +25,7 @@ const timeOf = run => run.time.sessions.length === 1 && run.headline.seconds || 
 
 // Curves over steps. Each of `parts` is a label and a function that gives a run's curve, and each curve has its own colour.
 // Where points stand for several steps, a band shows the least and the most. `options.spikes` names the metric whose spikes are marked.
+// With `options.logged`, the steps are an actor's own, so the job's failures are not marked.
 function chart(title, parts, options = {}) {
   const readout = make('div', {className: 'readout'});
   const place = make('div');
@@ -39,7 +40,7 @@ function chart(title, parts, options = {}) {
                 points: curve === run.validation || curve.steps.length === 1});
   }));
   // What a script does not report is recorded as zero.
-  if (!tables.some(([, means]) => means.some(Boolean))) return null;
+  if (!options.logged && !tables.some(([, means]) => means.some(Boolean))) return null;
   let plot = null;
   const draw = () => {
     if (plot) plot.destroy();
@@ -62,9 +63,9 @@ function chart(title, parts, options = {}) {
       scales: {x: {time: false}, y: options.log ? {distr: 3} : {}},
       axes: [{...axis, size: 28, values: (_, ticks) => ticks.map(tick => Number.isInteger(tick) ? short(tick) : '')},
              {...axis, size: 54, grid: options.log ? powers : grid, values: (_, ticks) => ticks.map(tick => known(tick) ? short(tick) : '')}],
-      cursor: {sync: {key: 'steps', setSeries: false}, y: false, points: {show: false}, drag: {x: true, y: false}},
+      cursor: {sync: {key: options.logged ? 'logged' : 'steps', setSeries: false}, y: false, points: {show: false}, drag: {x: true, y: false}},
       hooks: {
-        drawAxes: [u => {
+        drawAxes: options.logged ? [] : [u => {
           const context = u.ctx;
           context.save();
           context.lineWidth = devicePixelRatio;
@@ -329,12 +330,18 @@ function metricChart(name, title) {
   if (name === 'expert_load_max') return chart(title, [named('max', name), named('min', 'expert_load_min')]);
   return chart(title, [named('', name)], name !== 'gradient_norm' ? {} : {spikes: name, log: positive(name) && runs.some(run => ratio(run[name]) > 30)});
 }
+function loggedCharts() {
+  const names = [...new Set(runs.flatMap(run => (run.logged || []).map(([name]) => name)))];
+  const charts = names.map(name => chart(name, [['', run => new Map(run.logged).get(name)]], {logged: true}));
+  return names.length ? make('div', {className: 'two'}, ...charts) : null;
+}
 document.querySelector('main').append(...[
   make('header', {}, make('h1', {textContent: several ? `${runs.length} runs` : runs[0].name}),
     make('p', {textContent: several ? 'Drag over a curve to look closer; a double click shows all again.'
       : `${runs[0].status} · ${runs[0].folder} · drag over a curve to look closer, a double click shows all again`}),
     !several && runs[0].live ? liveLine(runs[0].live) : null),
   figures(),
+  loggedCharts(),
   chart('Loss', [named('training', 'loss'), ['validation', run => run.validation]], {height: 320, spikes: 'loss'}),
   runs.every(run => run.is_torchrun) ? null : spikeTable(),
   make('div', {className: 'two'}, ...[

@@ -118,6 +118,8 @@ class Generator(Actor):
     @endpoint
     def pull(self, group_size=1, victim=None):
         """Returns the step that all weights are of."""
+        for layer in self.model.layers if victim else ():  # Only whole tensors are copied.
+            layer.data.zero_()
         with AtSecondCopy(*victim) if victim else torch.no_grad():
             step = pull_weights(self.learner, "model", into=self.model, group_size=group_size)
         found = {
@@ -274,13 +276,15 @@ def a_backlog_delays_other_generators(learner, generator):
     learner.set_limits.call_one(0, LONG).get()
     frozen = generator.pull.call_one(victim=(pid, signal.SIGSTOP))
     wait_until_stopped(pid)
+    learner.update.call_one().get()
+    assert other.pull.call_one().get() == first + 1  # The frozen generator now has an old version.
     # The delay outlasts all of the other generator's tries.
     other.run.call_one(lambda *_: vars(receiver).update(PATIENCE_SECONDS=2, TRIES_MAX=1)).get()
     delayed = other.pull.call_one()
     assert isinstance(delayed.exception(5), TimeoutError)
     learner.update.call_one().get()
     os.kill(pid, signal.SIGCONT)
-    assert (frozen.get(), delayed.get()) == (first, first + 1)
+    assert (frozen.get(), delayed.get()) == (first, first + 2)
 
 
 def the_leader_dies_in_a_transfer(learner, generator):

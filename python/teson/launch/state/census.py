@@ -8,6 +8,7 @@ objects. Checkpoints, items' side effects and main-process blocks all find chang
 from __future__ import annotations
 
 import os
+import queue
 import sys
 import threading
 import traceback
@@ -68,6 +69,7 @@ class Census:
         self._registry = registry or StateRegistry()
         # Paths avoid these variables where they can, since a restarted worker may lack them.
         self.temporaries: set[str] = set()
+        self.enters_queues = False  # A script's queues belong to threads that prefetch.
         self.holders: dict[int, Holder] = {}  # by the id of their object
         self.time = 0  # the number of updates so far
         # This function gets each changed holder with its differences, while it has its old record.
@@ -141,6 +143,16 @@ class Census:
         self._root.value = self._find_roots()
         self._root.record()
         return self.accept(self.changed(is_thorough), is_thorough)
+
+    def update_short(self, entries_max: int) -> list[Holder]:
+        """Works like a quick `update`, but returns the longer containers and leaves them unread."""
+        if not (self._idle_contents and self._idle_contents.are_unchanged()):
+            self._wake_changed()
+        awake = self._awake.values()
+        long = [each for each in awake if each.container is not None and each.size() > entries_max]
+        short = (each for each in awake if each.size() <= entries_max)
+        self.accept([each for each in short if each.has_changed(is_thorough=False)])
+        return long
 
     def accept(self, changed: list[Holder], is_thorough: bool = False) -> list[Place]:
         """Works like `update`, for holders that are known to have changed."""
@@ -284,6 +296,8 @@ class Census:
         if kind in (Array, Cursor) and memory_of(value) in self._weight_memory:
             kind = Holder if kind is Array else Attributes
         if issubclass(type(value), threading.local) and parent.is_scripts_own():
+            kind = Attributes
+        if self.enters_queues and issubclass(type(value), queue.Queue):
             kind = Attributes
         is_library = parent.parent and kind is Attributes and not is_user_object(value)
         if is_library:

@@ -84,6 +84,8 @@ class FoundState:
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
         self._census.update()
+        for kept in self._registry.of_type(UncomparedState).values():
+            kept.enter_loop()
         self._checksums = {each: _checksum(each) for each in self._partly_entered()}
         self._between_loops.mark_changes()
         for path, changes in self._earlier_changes.items():
@@ -129,6 +131,7 @@ class FoundState:
         """Returns the changes up to the census's last update.
 
         Raises Refusal if a parameter changes that is neither kept nor small enough to save."""
+        self._mark_saved_whole()
         if self.bytes_max > _SAVED_BYTES_MAX:
             self._mark_changed_inside()
         packer = Packer(self._census, self.bytes_max, Holder.is_original)
@@ -177,13 +180,21 @@ class FoundState:
         found.lost += advanced
         return found
 
+    def _mark_saved_whole(self) -> None:
+        for kept in self._registry.of_type(UncomparedState).values():
+            if inside := kept.saved_whole():
+                for number, holder in self._census.holders.items():
+                    holder.is_saved_whole = number in inside
+
     def _unkept_changes(self) -> Iterator[tuple[Holder, Hashable, Any]]:
         """Yields the holder, key and value of each change that the registry does not save."""
         kept = self.kept_objects()
         modules = set(map(id, self._registry.modules()))
         for holder in self._census.holders.values():
             # An object that a restarted worker lacks is saved as part of the entry that holds it.
-            if not holder.changes or not holder.is_original() or memory_of(holder.value) in kept:
+            if not holder.changes or holder.is_saved_whole or not holder.is_original():
+                continue
+            if memory_of(holder.value) in kept:
                 continue
             is_whole = type(holder) is Elements and WHOLE in holder.changes
             keys = [WHOLE] if is_whole else holder.changes
@@ -199,7 +210,8 @@ class FoundState:
     def kept_objects(self) -> set[object]:
         """Returns the `memory_of` each object that the registry puts into a checkpoint."""
         found: set[object] = set(map(memory_of, self._registry.tensors()))
-        pending = list(map(state_of, self._registry.of_type(UncomparedState).values()))
+        uncompared = self._registry.of_type(UncomparedState).values()
+        pending = [state_of(each) for each in uncompared if not each.saved_whole()]
         for number in self._registry.parts(only_saved=True):
             holder = self._census.holders.get(number)
             if holder and saves_no_attributes(holder.value):
@@ -281,7 +293,7 @@ class FoundState:
         """Yields the seemingly unchanged containers that are too long for the census to walk."""
         for each in self._census.holders.values():
             is_partial = each.size() > MEMBERS_MAX and each.children
-            if is_partial and not (each.changes or each.is_dormant):
+            if is_partial and not (each.changes or each.is_dormant or each.is_saved_whole):
                 yield each
 
     def _mark_changed_inside(self) -> None:

@@ -74,6 +74,7 @@ class Holder:
 
     has_attributes = False  # whether the keys are attribute names instead of subscripts
     is_namespace = False  # whether the object is a frame, or the globals of a module
+    is_saved_whole = False  # whether a kept object saves all entries, in a way that keeps aliases
     container: Collection[object] | None = None  # the container with all the entries, if any
 
     def __init__(self, value: Any, is_dormant: bool = False) -> None:
@@ -147,7 +148,7 @@ class Holder:
 
     def is_original(self) -> bool:
         """Whether a restarted worker has this object at the same path."""
-        changes = (parent.changes.get(key) for parent, key in self.lineage())
+        changes = (x.changes.get(key) for x, key in self.lineage() if not x.is_saved_whole)
         return all(change in (None, Change.REBUILT) for change in changes)
 
     def name(self, key: Hashable = WHOLE) -> str:
@@ -550,8 +551,11 @@ def is_declared(value: Any, declared: frozenset[str]) -> bool:
         return is_declared(value.func, declared)
     if type(value) in (types.FunctionType, types.MethodType):
         return _is_within(str(value.__module__), declared)
-    bases = type(value).__mro__
-    return any(_is_within(f"{cls.__module__}.{cls.__name__}", declared) for cls in bases)
+    return is_declared_class(type(value), declared)
+
+
+def is_declared_class(cls: type, declared: frozenset[str]) -> bool:
+    return any(_is_within(f"{base.__module__}.{base.__name__}", declared) for base in cls.__mro__)
 
 
 @functools.cache

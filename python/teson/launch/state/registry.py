@@ -6,7 +6,7 @@ import ctypes
 import hashlib
 import random
 import weakref
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Container, Iterator
 from contextlib import contextmanager
 from typing import Any, Callable
 
@@ -43,6 +43,21 @@ GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.rand
 
 class UncomparedState:
     """State that may differ between workers, such as timings. The leader's copy is saved."""
+
+    advice = (
+        "hold it in an attribute of the Trainer or of a callback, "
+        "as data or as an object that is made before the first step"
+    )
+
+    def enter_loop(self) -> None:
+        """Is called as an outermost loop begins: after the census, and before any load."""
+
+    def saved_whole(self) -> Collection[int]:
+        """Returns the ids of the objects that the census need not save, nor bind again."""
+        return ()
+
+    def earlier_form(self, saved: StateDict) -> object:
+        """If `saved` has an earlier release's form, returns the present tensors in that form."""
 
     def owners(self) -> list[tuple[str, object]]:
         """Returns the objects whose attributes it saves, with their names."""
@@ -161,6 +176,8 @@ class StateRegistry:
         self._retired: dict[str, tuple[weakref.ref[Any], Digests]] = {}
         self._index: ModelIndex | None = None
         self._loops = 0
+        self.accepts_new_objects = False  # whether a load leaves those as the script has made them
+        self.remedy = "begin again with --start-anew"
 
     def add(self, name: str, kept: Any, is_initial: bool) -> None:
         """Registers an object under `name`. Raises Refusal if it cannot be restored in place.
@@ -262,11 +279,8 @@ class StateRegistry:
 
     def advice(self) -> str:
         """Returns how this kind of script has its state saved, for the end of a message."""
-        if self.of_type(UncomparedState):
-            return (
-                "hold it in an attribute of the Trainer or of a callback, "
-                "as data or as an object that is made before the first step"
-            )
+        for kept in self.of_type(UncomparedState).values():
+            return str(kept.advice)
         return "pass it to job.keep(), as data in a dict or as an object with a state_dict()"
 
     def trainable(self) -> TensorNames:
@@ -354,15 +368,20 @@ class StateRegistry:
 
     def load(self, states: StateDict, structure: StateDict, source: ValueReader) -> None:
         """Restores all objects in place. Raises Refusal if they are not those that were saved."""
-        if different := states.keys() ^ self.objects.keys():
+        objects = self.objects
+        if self.accepts_new_objects:
+            objects = {name: kept for name, kept in objects.items() if name in states}
+        if different := states.keys() ^ objects.keys():
             raise Refusal(
                 f"the script keeps other objects than when it was saved: {', '.join(different)}. "
-                "Call job.keep() before the loop, or begin again with --start-anew"
+                f"Call job.keep() before the loop, or {self.remedy}"
             )
-        weights = self.index().weights
+        weights = {name: each for name, each in self.index().weights.items() if name in objects}
         for name, tensors in weights.items():
             self._load_weights(name, tensors, states[name], source)
-        for name, kept in self.objects.items():
+        for name, kept in objects.items():
+            if isinstance(kept, UncomparedState):
+                self._originals[name].note(kept.earlier_form(states[name]))
             if name in weights:
                 continue
             details = source.load(structure.get(name, {}))
@@ -390,7 +409,7 @@ class StateRegistry:
         if missing := {*slots, *constants} - tensors.keys():
             raise Refusal(
                 f"the run was saved with {name}.{min(missing)}, which the script has not made yet. "
-                "Make all modules before the first step, or begin again with --start-anew"
+                f"Make all modules before the first step, or {self.remedy}"
             )
         different = tensors.keys() - {*slots, *constants}
         for key in tensors.keys() - different:
@@ -404,7 +423,7 @@ class StateRegistry:
             raise Refusal(
                 f"{name}.{min(different)} is not what the run was saved with: it has another "
                 "shape or dtype, or is frozen and has other values. Build the same model, or "
-                "begin again with --start-anew"
+                f"{self.remedy}"
             )
         for key, tensor in tensors.items():
             if key in slots:

@@ -32,11 +32,18 @@ def is_from_server(text: str | bytes) -> bool:
 
 
 def split_at_variable(text: str) -> tuple[str, list[str]] | None:
-    """Returns an environment variable whose value is in `text`, and the text around that value.
-
-    Paths are skipped: a path is no secret, and the script may need the old path after the variable
-    has changed."""
+    """Returns an environment variable whose value is in `text`, and the text around that value."""
     for name, value in os.environ.items() if len(text) >= _VARIABLE_LENGTH_MIN else ():
-        if len(value) >= _VARIABLE_LENGTH_MIN and value in text and not os.path.exists(value):
+        if value in text and _may_be_secret(value):
             return name, text.split(value)
     return None
+
+
+def secret_variables() -> dict[str, str]:
+    """Returns the variables for which `split_at_variable` searches."""
+    return {name: value for name, value in os.environ.items() if _may_be_secret(value)}
+
+
+def _may_be_secret(value: str) -> bool:
+    """A path is no secret, and the script may need the old path after the variable has changed."""
+    return len(value) >= _VARIABLE_LENGTH_MIN and not os.path.exists(value)

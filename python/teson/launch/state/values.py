@@ -138,6 +138,8 @@ def restore(target: Any, saved: Any) -> Any:
             for key in saved:
                 target[key] = target.pop(key)
     elif isinstance(target, (list, collections.deque)) and type(saved) is type(target):
+        if isinstance(target, collections.deque) and target.maxlen != saved.maxlen:
+            target.__init__(target.copy(), saved.maxlen)  # type: ignore[misc]
         if len(target) == len(saved) == len(set(map(id, target))):
             saved = list(map(restore, target, saved))
         target.clear()
@@ -452,7 +454,10 @@ def _hash_function(name: str = "teson_hash") -> Any:
 
 
 def hash_text(text: str) -> int:
-    data = text.encode(errors="replace")
+    return hash_bytes(text.encode(errors="replace"))
+
+
+def hash_bytes(data: bytes) -> int:
     return int(_hash_function()(data, len(data)))
 
 

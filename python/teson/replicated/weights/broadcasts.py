@@ -101,7 +101,7 @@ def _broadcast(group: _Group, tensors: Iterator[tuple[str, torch.Tensor]]) -> No
     seconds_left = PATIENCE_SECONDS
     for name, tensor in tensors:
         tensor = tensor.to(group.communicator.gpu).contiguous()
-        header = Header(name, name_of(tensor.dtype), checksum(tensor))
+        header = Header(name, name_of(tensor.dtype), tuple(tensor.shape), checksum(tensor))
         seconds_left += tensor.nbytes / BYTES_PER_SECOND_MIN
         began = time.monotonic()
         for connection in group.connections:

@@ -5,15 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 from typing import Any, NamedTuple
 
-from teson.actor import Actor, Future, concurrent_endpoint, get_or_spawn_controller
-from teson.actor.actor_mesh import ActorMesh
+from teson.actor import Actor, Future, concurrent_endpoint, get_or_spawn_controller, services
+from teson.actor.actor_mesh import ActorMesh, agents
+from teson.actor.proc_mesh import result_of
 
-from .protocol import ENDPOINT, Request, Status
+from .protocol import ENDPOINT, Form, Request, Status
 
 # For so long, the first generator of a group waits for the others.
 GROUP_SECONDS = 5.0
+
+
+@functools.cache
+def is_encrypted() -> bool:
+    """Whether the program runs with --encrypt. Only its main process has the options."""
+    options = agents([services.MAIN_PROC]).apply.call_one(services.run_options)
+    return bool(result_of(options).get("encrypt"))
 
 
 def ask(learner: ActorMesh, name: str, request: Request, group_size: int) -> Future[Status]:
@@ -31,9 +40,9 @@ def _ask_learner(learner: ActorMesh, name: str, requests: list[Request]) -> Futu
 
 
 def _send_from_ordinary_actor(learner: object, name: str, requests: list[Request]) -> Status:
-    from .sender import send_weights
+    from .sender import send_from_ordinary_actor  # The main program may have no torch.
 
-    return send_weights(learner, name, requests)
+    return send_from_ordinary_actor(learner, name, requests)
 
 
 class _Key(NamedTuple):
@@ -42,7 +51,7 @@ class _Key(NamedTuple):
     learner: ActorMesh
     name: str
     size: int
-    skips_frozen: bool
+    form: Form
 
 
 @dataclasses.dataclass
@@ -58,7 +67,7 @@ class _Groups(Actor):
 
     @concurrent_endpoint
     async def join(self, learner: ActorMesh, name: str, request: Request, size: int) -> Status:
-        key = _Key(learner, name, size, request.skips_frozen)
+        key = _Key(learner, name, size, request.form)
         if key not in self._open:
             self._open[key] = _Group()
             self._open[key].status = asyncio.create_task(self._serve(self._open[key], key))

@@ -21,7 +21,8 @@ from teson.actor.future import Future, in_thread
 _SUCCESS, _IN_PROGRESS = 0, 7  # ncclResult_t
 _UINT8 = 1  # ncclDataType_t
 _UNSET = -(1 << 31)
-_VERSION_MIN = 22600  # Older ones can hang in an abort.
+# Older ones can hang in an abort, or keep a connection's state in a thread that has ended.
+_VERSION_MIN = 22700
 _POLL_SECONDS = 200e-6
 CONNECT_SECONDS = 30.0
 

@@ -17,7 +17,21 @@ class Held(NamedTuple):
     """One tensor that a generator has."""
 
     dtype: str
+    shape: tuple[int, ...]
     checksum: int
+
+
+class Form(NamedTuple):
+    """The arguments of `pull_weights` that say which tensors travel, and under which names."""
+
+    skips_frozen: bool = False
+    dtype: str | None = None
+    checkpoint_names: bool = False
+    lora: str | None = None
+
+    @property
+    def renames(self) -> bool:
+        return self.checkpoint_names or self.lora is not None
 
 
 class Request(NamedTuple):
@@ -26,10 +40,12 @@ class Request(NamedTuple):
     secret: str  # of this one connection
     is_encrypted: bool
     patience: float  # for how many seconds either side may be silent
-    held: dict[str, Held] | None  # by name; None if the generator loads through a function
-    skips_frozen: bool
+    held: dict[str, Held]  # by name
+    form: Form
     gpu: str | None  # identifies the GPU among all hosts, if the generator can join a broadcast
     communicator: bytes | None  # the id of the one that the generator has from its last broadcast
+    is_module: bool = False  # whether the tensors go into a module, in the dtypes that it has
+    hashes_on_cpu: bool = True  # how the checksums in `held` were computed
 
 
 class Status(enum.Enum):
@@ -52,9 +68,12 @@ class Offer(NamedTuple):
     step: int | None
     shapes: dict[str, tuple[int, ...]]  # of all the module's tensors, also of those that stay
     seat: Seat | None
+    is_stand_in: bool = False  # The learner is busy, and may broadcast again next time.
 
 
 class Header(NamedTuple):
     name: str
     dtype: str
-    checksum: int | None  # of a broadcast, since an aborted one can deliver garbage
+    shape: tuple[int, ...]
+    checksum: int  # It is checked after a broadcast, since an aborted one can deliver garbage.
+    delta_bytes: tuple[int, int] | None = None  # The two parts of a Delta follow instead.

@@ -1,125 +1,104 @@
-"""The learner's side of a transfer, which runs on its leader."""
+"""The learner's side of a transfer, which runs on its leader between two calls."""
 
 from __future__ import annotations
 
-import contextlib
-import itertools
 import operator
-import queue
-import threading
 import weakref
 from collections.abc import Iterator
+from typing import Callable
 
 import torch
 
-from teson.common.encoding.arrays import to_torch_dtype
-from teson.launch import current
-from teson.launch.tensor.sharded_tensor import full_tensor
+from teson.launch.serving.worker import steps_taken
 
 from . import broadcasts
-from .connection import ERRORS, Connection
-from .protocol import Header, Offer, Request, Status
-from .tensors import checksum, gpu_among, memory_of, name_of, tensors_of
+from .forms import weights_in
+from .protocol import Offer, Request, Status
+from .tensors import checksum, gpu_among, name_of, tensors_of
+from .versions import Taste, Version, dtype_for, shapes_of, taste_of
 
-# While generators have yet to take so many bytes of the leader's copies, new requests must wait.
+# While generators have yet to take so many bytes of older versions, no new version is copied.
 BACKLOG_BYTES_MAX = 4 << 30
-
-_copies: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
-_copy_numbers = itertools.count()
+_TASTES_MAX = 4  # Each takes a copy of a module in host memory.
 
 
-def send_from_leader(learner: object, name: str, requests: list[Request]) -> Status:
-    """All workers of a replicated actor call this, since the leader needs their shards."""
-    return current.job().once(lambda: send_weights(learner, name, requests))
+class Sender:
+    """Keeps the latest version that each kind of generator has asked for, to send only changes."""
+
+    def __init__(self, number_of: Callable[[torch.nn.Module], int | None]) -> None:
+        self._number_of = number_of
+        self.versions: dict[Taste, Version] = {}  # Other threads may read it.
+        self._alive = weakref.WeakSet[Version]()
+
+    def send(self, learner: object, name: str, requests: list[Request]) -> Status:
+        """Sends the module that is the learner's attribute `name`, as it is now."""
+        module = _module_of(learner, name)
+        first = requests[0]
+        gpu = gpu_among(tensor.device for tensor in tensors_of(module).values())
+        # A module's shapes are checked first, and other forms learn theirs only on the way.
+        knows_shapes = not (first.form.renames and any(each.is_module for each in requests))
+        if gpu and knows_shapes and broadcasts.can_serve(gpu, requests):
+            offer = Offer(self._number_of(module), shapes_of(module), seat=None)
+            return broadcasts.send(gpu, requests, offer, _wanted(module, requests))
+        if self.has_backlog():
+            return Status.BUSY
+        tastes = [taste_of(name, each) for each in requests]
+        for taste in dict.fromkeys(tastes):
+            alike = [request for request, own in zip(requests, tastes) if own == taste]
+            version = self.renew(learner, taste, alike)
+            for request in alike:
+                version.send(request)
+        return Status.SENT
+
+    def renew(self, learner: object, taste: Taste, requests: list[Request]) -> Version:
+        module = _module_of(learner, taste.name)
+        earlier = self.versions.get(taste)
+        version = Version(module, taste, self._number_of(module), earlier, requests)
+        self._alive.add(version)
+        others = [pair for pair in self.versions.items() if pair[0] != taste]
+        self.versions = dict([*others, (taste, version)][-_TASTES_MAX:])
+        return version
+
+    def has_backlog(self) -> bool:
+        older = {key: size for each in list(self._alive) for key, size in each.copies().items()}
+        for version in self.versions.values():
+            for key in version.copies():
+                older.pop(key, None)
+        return sum(older.values()) > BACKLOG_BYTES_MAX
 
 
-def send_weights(learner: object, name: str, requests: list[Request]) -> Status:
-    """Sends the module that is the learner's attribute `name`."""
+_senders = weakref.WeakKeyDictionary[torch.nn.Module, Sender]()
+
+
+def send_from_ordinary_actor(learner: object, name: str, requests: list[Request]) -> Status:
+    sender = _senders.setdefault(_module_of(learner, name), Sender(lambda _: steps_taken()))
+    return sender.send(learner, name, requests)
+
+
+def _module_of(learner: object, name: str) -> torch.nn.Module:
     module = operator.attrgetter(name)(learner)
     if not isinstance(module, torch.nn.Module):
         raise TypeError(
             f"pull_weights: expected a torch.nn.Module in {type(learner).__name__}.{name}, found "
             f"{type(module).__name__}"
         )
-    tensors = tensors_of(module)
-    buffers = set(map(id, module.buffers()))
-    offer = Offer(
-        step=current.runner().workers.step if current.has_runner() else None,
-        shapes={key: tuple(tensor.shape) for key, tensor in tensors.items()},
-        seat=None,
-    )
-    wanted = _wanted(tensors, buffers, requests)
-
-    gpu = gpu_among(tensor.device for tensor in tensors.values())
-    if gpu and broadcasts.can_serve(gpu, requests):
-        return broadcasts.send(gpu, requests, offer, wanted)
-    if sum(copy.nbytes for copy in _copies.values()) > BACKLOG_BYTES_MAX:
-        return Status.BUSY
-    _send_copies(requests, offer, wanted)
-    return Status.SENT
+    return module
 
 
-def _wanted(
-    tensors: dict[str, torch.Tensor], buffers: set[int], requests: list[Request]
-) -> Iterator[tuple[str, torch.Tensor]]:
-    """Gathers and yields what trains, and each other tensor that some generator has different."""
-    for name, tensor in tensors.items():
-        is_frozen = not tensor.requires_grad and id(tensor) not in buffers
-        if is_frozen and all(request.skips_frozen for request in requests):
-            continue
-        held = {(request.held or {}).get(name) for request in requests}
-        whole = full_tensor(tensor).detach()
-        dtypes = {to_torch_dtype(each.dtype) if each else whole.dtype for each in held}
-        if len(dtypes) == 1:
-            whole = whole.to(dtypes.pop())
-        if tensor.requires_grad or any(
-            not each or each.checksum != checksum(whole.to(to_torch_dtype(each.dtype)))
-            for each in held
-        ):
-            yield name, whole
-
-
-def _send_copies(
-    requests: list[Request], offer: Offer, tensors: Iterator[tuple[str, torch.Tensor]]
-) -> None:
-    """Waits for no generator. A copy is freed once each generator has taken it or has gone."""
-    outboxes = [_Outbox(request) for request in requests]
-
-    def post(message: object, payload: torch.Tensor | None = None) -> None:
-        outboxes[:] = [outbox for outbox in outboxes if outbox.is_open]
-        for outbox in outboxes:
-            outbox.queue.put((message, payload))
-
-    try:
-        post(offer)
-        for name, tensor in tensors:
-            copy = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
-            _copies[next(_copy_numbers)] = copy
-            post(Header(name, name_of(copy.dtype), None), copy)
-            if not outboxes:
-                return
-        post(None)
-    finally:
-        for outbox in outboxes:
-            outbox.queue.put(None)
-
-
-class _Outbox:
-    """Sends messages to one generator, on a thread, until the queue has None."""
-
-    def __init__(self, request: Request) -> None:
-        self.queue: queue.SimpleQueue[tuple[object, torch.Tensor | None] | None]
-        self.queue = queue.SimpleQueue()
-        self.is_open = True
-        threading.Thread(target=self._run, args=(request,), name="weights", daemon=True).start()
-
-    def _run(self, request: Request) -> None:
-        # After an error the generator asks again, if it is alive.
-        with contextlib.suppress(*ERRORS):
-            with contextlib.closing(Connection.to(request, request.patience)) as connection:
-                while letter := self.queue.get():
-                    message, payload = letter
-                    connection.send_value(message)
-                    if payload is not None:
-                        connection.send_memory(memory_of(payload))
-        self.is_open = False
+def _wanted(module: torch.nn.Module, requests: list[Request]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yields what trains, and each other tensor that some generator of a broadcast lacks."""
+    form = requests[0].form
+    for weight in weights_in(module, form):
+        held = [request.held.get(weight.name) for request in requests]
+        dtypes = [dtype_for(weight, form, each and each.dtype) for each in held]
+        is_had = not weight.is_trained and all(
+            each
+            and each.dtype == name_of(dtype)
+            and each.checksum == checksum(weight.tensor.to(dtype), on_cpu=False)
+            for each, dtype in zip(held, dtypes)
+        )
+        if not is_had:
+            yield (
+                weight.name,
+                weight.tensor.to(dtypes[0]) if len(set(dtypes)) == 1 else weight.tensor,
+            )

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import os
-import zlib
 from collections.abc import Iterable
 
 import torch
 
 from teson.common.encoding.arrays import MEMORY
+
+from ..journal import checksum as hash_of
+from ..journal import checksum_at
 
 _WORDS_PER_PART = 1 << 19
 
@@ -29,8 +31,13 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
     return MEMORY[tensor.data_ptr() : tensor.data_ptr() + tensor.nbytes]
 
 
-def checksum(tensor: torch.Tensor) -> int:
-    """Hashes the tensor's bytes on its own device. CPUs and GPUs give the same result."""
+def checksum(tensor: torch.Tensor, on_cpu: bool = False) -> int:
+    """Hashes the tensor's bytes on its own device. CPUs and GPUs give the same result.
+
+    `on_cpu` chooses another hash, which only a CPU computes, and several times as fast."""
+    if on_cpu:
+        dense = tensor.detach().cpu().contiguous()
+        return checksum_at(dense.data_ptr(), dense.nbytes)
     data = tensor.detach().contiguous().view(-1).view(torch.uint8)
     if len(data) % 4 or data.storage_offset() % 4:
         data = torch.cat([data, data.new_zeros(-len(data) % 4)])
@@ -40,7 +47,7 @@ def checksum(tensor: torch.Tensor) -> int:
     # With words of 64 bits, the products would lose most of a change in their highest bits.
     parts = torch.split(data.view(torch.int32), _WORDS_PER_PART)
     sums = torch.stack([(part.long() * factors[: len(part)]).sum() for part in parts])
-    return zlib.crc32(repr(sums.tolist()).encode())
+    return hash_of(repr(sums.tolist()).encode())
 
 
 @functools.cache

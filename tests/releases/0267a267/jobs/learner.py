@@ -1,6 +1,6 @@
-"""learner.py plain|store|resume: makes twelve rounds of calls to a learner with many kinds of state.
+"""learner.py plain|store|resume: makes twelve rounds of calls to a learner with varied state.
 
-`store` stops the actor after round 4, and kills it after round 8. `resume` makes the other rounds."""
+`store` stops the actor after round 4, and kills it after round 8. `resume` makes the rest."""
 
 import collections
 import dataclasses

@@ -30,7 +30,7 @@ def find_bindings(census: Census, kept: set[object]) -> list[Binding]:
     """Returns the assignments of containers and tensors whose `memory_of` is in `kept`."""
     assigned: dict[Holder, Entries] = collections.defaultdict(list)
     changed = (each for each in census.holders.values() if each.changes and each.is_original())
-    for holder in changed:
+    for holder in (each for each in changed if not each.is_saved_whole):
         keys = {key for key, change in holder.changes.items() if change == Change.STATE}
         if type(holder.value) is list:  # A load may replace all elements of a list.
             keys.update(holder.members())

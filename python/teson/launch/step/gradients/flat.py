@@ -273,7 +273,11 @@ class FlatGradients:
         # On one thread autograd's order is fixed, also on a device.
         with torch.autograd.set_multithreading_enabled(False), observing:
             with self._hooking(hooked, on_complete, checks_stream):
-                yield unused
+                try:
+                    yield unused
+                except Exception:  # Under plain `python`, the script may go on.
+                    self._exchange(earlier)
+                    raise
 
         self.may_overlap = self.may_overlap is not False
         for bucket in buckets:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import array
 import collections
 import copy
-import dataclasses
+import io
+import itertools
+import queue
 import sys
+import threading
 import weakref
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from types import SimpleNamespace
 from typing import Any
 
 import numpy
 import torch
 
 from teson.launch import Refusal
-from teson.launch.state.bulk import QUICK_BYTES_MAX, Checksum, checksum_of
+from teson.launch.state.bulk import checksum_of
 from teson.launch.state.census import Place, Values, assign_all, listed
 from teson.launch.state.holders import (
     MEMBERS_MAX,
@@ -32,31 +35,45 @@ from teson.launch.state.holders import (
     are_identical,
 )
 from teson.launch.state.packing import Packer
-from teson.launch.state.values import ValueWriter, checksums, is_ordinary, map_leaves
+from teson.launch.state.values import ValueWriter, checksums, digest, is_ordinary, map_leaves
 from teson.launch.state.variables import ATOMS, is_user_class
 from teson.launch.step.runner import StepRunner
-from teson.launch.tensor.sharded_tensor import ShardedTensor
 
-from .state import CONTAINERS, SAVED_MAPPINGS, has_custom_mapping
+from .actor_state import SAVING_ADVICE, ActorState
+from .digests import digest_of
+from .graph import kinds, set_layout
+from .graph.writer import GraphWriter, Unsavable
+from .updates import version_of
+
+# After a call, only the newest entries of a longer container are checked. Its other changes are
+# found by the next read, round or checkpoint, so that a call's cost does not grow with the state.
+_COMPARED_ENTRIES_MAX = 256
+# The graph saves these, but the census does not see all their changes.
+_UNSEEN = queue.SimpleQueue, io.StringIO, io.BytesIO, threading.Event, bytearray, array.array
+_CONTAINERS = tuple(cls for cls in kinds.KINDS if hasattr(cls, "__len__"))
 
 
 class ChangeWatch:
     """A Refusal from here ends the job. The call is then left out of the job's replay."""
 
-    def __init__(self, instance: object, runner: StepRunner) -> None:
-        self._instance = instance
+    def __init__(self, state: ActorState, runner: StepRunner) -> None:
+        self._state = state
+        self._instance = state.instance
         self._workers = runner.workers
         self._registry = runner.registry
         self._census = runner.script.surroundings.census
         self._kept = set(self._registry.objects)
         self._has_changed = False  # whether the latest journaled call has evidently changed state
-        self._uncompared = weakref.WeakSet[Holder]()  # the bulk that has no checksum
+        # For each long container: its length, and the id of its last value, as last checked.
+        self._ends = weakref.WeakKeyDictionary[Holder, tuple[int, int]]()
+        # The checksums that the latest read has left, if no journaled call has run since.
+        self._weight_sums: list[int] | None = None
+        self._bulk_sums: dict[Holder, object] = {}
 
     @contextmanager
-    def _watching(self, on_change: Any, is_thorough: bool) -> Iterator[None]:
+    def _watching(self, on_change: Any) -> Iterator[None]:
         self._census.on_change = on_change
         yield
-        self._census.update(is_thorough)
         self._census.on_change = None
         if added := self._registry.objects.keys() - self._kept:
             raise Refusal(
@@ -70,9 +87,18 @@ class ChangeWatch:
         is_kept_container = not owner.parent
         return owner.value is self._instance or is_kept_container or holder.is_scripts_own()
 
+    def _is_in_graph(self, holder: Holder) -> bool:
+        while holder.value is not self._instance:
+            if self._state.is_opaque(holder.value) or not holder.parent:
+                return False
+            holder = holder.parent
+        return True
+
     @contextmanager
     def saving(self, endpoint: str) -> Iterator[None]:
         """Surrounds a journaled call. Raises Refusal if it leaves state that cannot be saved."""
+        self._weight_sums = None
+        self._bulk_sums = {}
         tensors = self._registry.tensors()
         versions = _versions(tensors)
         changed: set[Holder] = set()
@@ -81,14 +107,14 @@ class ChangeWatch:
         def on_change(holder: Holder, differences: dict[Hashable, Any]) -> None:
             if differences:
                 changed.add(holder)
-            if self._is_own(holder):
-                appended = holder.appended()  # Checking a long list whole would be slow.
-                differences = {WHOLE: appended} if appended else differences
-                lost = (key for key, new in differences.items() if self._is_lost(holder, key, new))
+            if self._is_own(holder) or self._is_in_graph(holder):
+                news = _without_old_elements(holder, differences).items()
+                lost = (key for key, new in news if self._is_lost(holder, key, new))
                 suspects.update(dict.fromkeys((holder, key) for key in lost))
 
-        with self._watching(on_change, is_thorough=False):
+        with self._watching(on_change):
             yield
+            long = self._census.update_short(_COMPARED_ENTRIES_MAX)
         self._has_changed = any(holder.parent for holder in changed)
         self._has_changed |= versions != _versions(tensors)
         # The call may have removed a temporary value again.
@@ -97,25 +123,40 @@ class ChangeWatch:
             for holder, key in suspects
             if holder.parent and self._is_lost(holder, key, _whole_value(holder, key))
         ]
+        for holder in long:
+            newest = self._newest_entries(holder)
+            is_own = newest and holder.parent and self._is_own(holder)
+            if is_own and self._is_lost(holder, WHOLE, Appended(newest)):
+                names.append(holder.name())
         if names:
             raise Refusal(
-                f"{endpoint}() has changed {listed(names)}, which cannot be saved. Make such an "
-                "object in the constructor, and give it state_dict() and load_state_dict() if it "
-                "changes. Otherwise hold data: numbers, tensors, built-in containers or dataclasses"
+                f"{endpoint}() has changed {listed(names)}, which cannot be saved. {SAVING_ADVICE}"
             )
+
+    def _newest_entries(self, holder: Holder) -> list[object]:
+        """Returns the values that have been added at the end of a long container."""
+        container = holder.value
+        if isinstance(container, set) or not len(container):
+            return []
+        values = dict.values(container) if isinstance(container, dict) else container
+        end = len(values), id(next(reversed(values)))
+        earlier = self._ends.get(holder, (holder.size(), 0))
+        self._ends[holder] = end
+        count = 0 if end == earlier else max(end[0] - earlier[0], 1)
+        return list(itertools.islice(reversed(values), count))
 
     def may_have_changed(self) -> bool:
         """Returns False only if the latest journaled call is known to have changed nothing."""
         return self._has_changed or bool(self._census.update() or self._bulk())
 
     def _bulk(self) -> list[Holder]:
-        """Returns the user's containers and arrays that are too long for the census to read."""
+        """Returns the user's containers and arrays whose changes the census may not see."""
         holders = self._census.holders.values()
         return [each for each in holders if _is_bulk(each) and self._is_own(each)]
 
     def _is_new_library_class(self, cls: type) -> bool:
         """A restarted worker rebuilds a library's objects only if the constructor has used one."""
-        if cls is SimpleNamespace or is_user_class(cls) or dataclasses.is_dataclass(cls):
+        if cls in kinds.STANDARD_NAMES or is_user_class(cls) or kinds.is_record(cls):
             return False
         holder = self._census.holders.get(id(cls))
         return not (holder and holder.is_original())
@@ -124,9 +165,15 @@ class ChangeWatch:
         """Whether a restart would lose this value of an entry."""
         if value is MISSING:
             return False
+        data = value.tail if type(value) is Appended else value
+        is_cursor = type(holder) is Cursor and not isinstance(holder.value, _UNSEEN)
+        if self._is_in_stateful(holder):
+            return False
+        if self._is_in_graph(holder) and not is_cursor:
+            return not self._is_savable((key, data))
         owner = holder.owner()
-        if not owner.parent and type(holder) is not Cursor:  # `job.keep` saves only data.
-            return not _is_kept_whole(value.tail if type(value) is Appended else value)
+        if not owner.parent and not is_cursor:  # `job.keep` saves only data.
+            return not _is_kept_whole(data)
         if id(owner.value) in self._registry.parts(only_saved=True):  # It has a `state_dict`.
             return False
         packer = Packer(self._census, sys.maxsize, Holder.is_original)
@@ -135,16 +182,29 @@ class ChangeWatch:
         if (holder, key) not in packer.objects or packer.private:
             return False
         # A restarted worker makes its own logger or client, but not the data around such an object.
-        return not packer.objects[holder, key] or isinstance(value, (*CONTAINERS, Appended))
+        return not packer.objects[holder, key] or isinstance(value, (*_CONTAINERS, tuple, Appended))
+
+    def _is_in_stateful(self, holder: Holder) -> bool:
+        owners = holder, *(parent for parent, _ in holder.lineage())
+        return any(self._state.is_stateful(each.value) for each in owners)
+
+    def _is_savable(self, value: object) -> bool:
+        try:
+            GraphWriter(self._state.originals).check(value)
+        except Unsavable:
+            return False
+        return True
 
     @contextmanager
-    def undoing(self, endpoint: str, sums_weights: bool, results: list[object]) -> Iterator[None]:
+    def undoing(self, endpoint: str, results: list[object]) -> Iterator[None]:
         """Surrounds a read. Raises Refusal if the read makes a change that cannot be undone.
 
-        Only `sums_weights` shows a write through `.data`, as when PEFT merges an adapter. The read
-        leaves its value in `results`, where a copy replaces a value that the undoing may alter."""
+        The read leaves its value in `results`, where a copy replaces a value that the undoing may
+        alter."""
         self._census.update()
-        sums = self._checksums(self._bulk())
+        sums = {each: self._bulk_sums.get(each) or _checksum(each) for each in self._bulk()}
+        sets = (each for each in self._census.holders.values() if isinstance(each.value, set))
+        layouts = {each: set_layout.layout_of(each.value) for each in sets if self._is_own(each)}
         known = self._census.holders.copy()  # Other objects are the read's own.
         earlier: Values = {}
 
@@ -158,49 +218,42 @@ class ChangeWatch:
                 earlier.setdefault((holder, key), holder.get(key))
 
         changed: list[str] = []
-        with self._restoring_modules(sums_weights, changed):
-            with self._watching(on_change, is_thorough=True):
+        with self._restoring_modules(changed):
+            with self._watching(on_change):
                 yield
+                self._census.update()
             changed += self._undo(endpoint, earlier, results)
-        later = self._checksums(sums)
-        changed += (each.name() for each in sums if later.get(each) != sums[each])
+        for holder, layout in layouts.items():
+            if (holder, WHOLE) in earlier:
+                set_layout.arrange(holder.value, earlier[holder, WHOLE], layout)
+                self._census.accept([holder])
+        changed += (each.name() for each in sums if _checksum(each) != sums[each])
+        self._bulk_sums = sums
         if changed:
             raise Refusal(
                 f"the read-only endpoint {endpoint}() has changed {listed(changed)}, which cannot "
                 "be undone; work on a copy, or remove read_only=True"
             )
 
-    def _checksums(self, bulk: Iterable[Holder]) -> dict[Holder, Checksum]:
-        found = {}
-        for holder in bulk:
-            if holder in self._uncompared:
-                continue
-            is_huge = type(holder) is Array and holder.value.nbytes > QUICK_BYTES_MAX
-            if not is_huge and (checksum := checksum_of(holder.value, QUICK_BYTES_MAX)):
-                found[holder] = checksum
-                continue
-            self._uncompared.add(holder)
-            problem = "is too large to compare after each read, so no read may change its entries"
-            self._workers.warn_once([holder.name()], problem)
-        return found
-
     @contextmanager
-    def _restoring_modules(self, sums_weights: bool, changed: list[str]) -> Iterator[None]:
-        """Restores modes, gradients and statistics. Adds the names of other writes to `changed`."""
+    def _restoring_modules(self, changed: list[str]) -> Iterator[None]:
+        """Restores modes, gradients and statistics. Adds the names of other writes to `changed`.
+
+        Only a checksum shows a write through `.data`, as when PEFT merges an adapter."""
         index = self._registry.index()
         modes = [each.training for each in index.modules]
         trainable = index.trainable()
         gradients = [each.grad for each in trainable]
         statistics = {each: each.clone() for norm in index.norms for each in norm.buffers()}
         watched = {each: name for each, name in index.names.items() if each not in statistics}
-        summed = list(watched) if sums_weights else []
+        summed = list(watched)
         for name, gradient in zip(trainable.values(), gradients):
             if gradient is not None:
                 watched[gradient] = f"{name}.grad"
-        versions = list(map(_version_of, watched))
-        sums = checksums(summed)
+        versions = list(map(version_of, watched))
+        sums = self._weight_sums = self._weight_sums or checksums(summed)
         yield
-        for old, new in (versions, map(_version_of, watched)), (sums, checksums(summed)):
+        for old, new in (versions, map(version_of, watched)), (sums, checksums(summed)):
             changed += (name for name, a, b in zip(watched.values(), old, new) if a != b)
         for module, mode in zip(index.modules, modes):
             if module.training != mode:
@@ -253,10 +306,28 @@ class ChangeWatch:
 def _is_bulk(holder: Holder) -> bool:
     if type(holder.value) is numpy.ndarray:
         return holder.value.size > MEMBERS_MAX
+    if isinstance(holder.value, _UNSEEN):
+        return True
     if holder.size() <= MEMBERS_MAX:
         return False
     entries = holder.recorded.values() if type(holder) is Table else holder.get(WHOLE)
     return not set(map(type, entries)).issubset(ATOMS)
+
+
+def _checksum(holder: Holder) -> object:
+    if type(holder.value) is numpy.ndarray and not holder.value.dtype.hasobject:
+        return digest(holder.value)
+    is_quick = not isinstance(holder.value, _UNSEEN)
+    return (is_quick and checksum_of(holder.value)) or digest_of(holder.value)
+
+
+def _without_old_elements(holder: Holder, differences: dict[Hashable, Any]) -> dict[Hashable, Any]:
+    """Checking a long list whole would be slow."""
+    if type(holder) is not Elements or not differences:
+        return differences
+    old = set(map(id, holder.get(WHOLE)))
+    elements = differences[WHOLE] if WHOLE in differences else differences.values()
+    return {WHOLE: Appended([each for each in elements if id(each) not in old])}
 
 
 def _begins_with(table: Holder, keys: list[Hashable]) -> bool:
@@ -283,17 +354,20 @@ def _is_kept_whole(value: object) -> bool:
         ValueWriter(value, "")
     except Refusal:
         return False
-    # A defaultdict is filled in place, if the constructor has made one there.
-    return not has_custom_mapping(value, (*SAVED_MAPPINGS, collections.defaultdict))
+    return not _has_custom_mapping(value)
+
+
+def _has_custom_mapping(value: object) -> bool:
+    """Whether data has a mapping that would be saved as a dict, such as a tokenizer's output."""
+    if isinstance(value, Mapping):
+        if not isinstance(value, dict) or type(value) not in kinds.STANDARD_NAMES:
+            return True
+        value = list(value.values())
+    elements = value if isinstance(value, (list, tuple, collections.deque)) else ()
+    return any(_has_custom_mapping(each) for each in elements if type(each) not in ATOMS)
 
 
 def _versions(tensors: Iterable[torch.Tensor]) -> list[tuple[int, int | None]]:
     """Returns the version of each tensor, and that of its gradient."""
     pairs = ((each, each.grad if each.requires_grad else None) for each in tensors)
-    return [(_version_of(x), None if grad is None else _version_of(grad)) for x, grad in pairs]
-
-
-def _version_of(tensor: torch.Tensor) -> int:
-    if isinstance(tensor, ShardedTensor):
-        return tensor.backing.version
-    return 0 if tensor.is_inference() else tensor._version
+    return [(version_of(x), None if grad is None else version_of(grad)) for x, grad in pairs]

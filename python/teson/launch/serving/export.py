@@ -1,0 +1,112 @@
+"""Is `teson export` for a module of a replicated actor."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from .stored import StoredModule, actor_checkpoint
+
+_DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
+
+
+def _build(stored: StoredModule) -> Any:
+    """A checkpoint lacks the frozen weights that have never changed, so the source gives those."""
+    recipe = stored.recipe
+    assert recipe
+    transformers = importlib.import_module("transformers")
+    cls = getattr(transformers, recipe["class"])
+    if not issubclass(cls, transformers.PreTrainedModel):
+        raise ValueError(f"the checkpoint names {recipe['class']}, which is no model")
+    config = cls.config_class.from_dict(json.loads(recipe["config"]))
+    if stored.constants and recipe["source"]:
+        model = cls.from_pretrained(recipe["source"], config=config, dtype=recipe["dtype"])
+    else:
+        model = cls(config)
+    if recipe["generation"]:
+        settings = json.loads(recipe["generation"])
+        model.generation_config = transformers.GenerationConfig.from_dict(settings)
+    if recipe["adapter"]:
+        peft = importlib.import_module("peft")
+        model = peft.get_peft_model(model, peft.get_peft_config(json.loads(recipe["adapter"])))
+    return model
+
+
+def _write_model(stored: StoredModule, folder: Path, dtype: torch.dtype, merges: bool) -> str:
+    assert stored.recipe
+    model = _build(stored)
+    is_adapter = bool(stored.recipe["adapter"]) and not merges
+    if not is_adapter and (differing := stored.differing_constants(model)):
+        raise ValueError(
+            f"{differing[0]} was frozen, so the checkpoint lacks it, and the actor has not taken "
+            "it from a pretrained model. Build the module in Python, and fill it with teson.load"
+        )
+    if not is_adapter:
+        model = model.float()  # The trained tensors may be more precise than the frozen ones.
+    stored.load_into(model)
+    if stored.recipe["adapter"] and merges:
+        model = model.merge_and_unload()
+    model.to(dtype).save_pretrained(folder)
+    try:
+        transformers = importlib.import_module("transformers")
+        source = stored.recipe["source"]
+        tokenizer = transformers.AutoTokenizer.from_pretrained(source) if source else None
+    except (OSError, ValueError):
+        tokenizer = None
+    if tokenizer and tokenizer.vocab_size > len(tokenizer.all_special_tokens):
+        tokenizer.save_pretrained(folder)
+    else:
+        print("warning: no tokenizer is written; add yours with save_pretrained", file=sys.stderr)
+    loader = "peft.PeftModel" if is_adapter else f"transformers.{stored.recipe['class']}"
+    return f"load it with {loader}.from_pretrained"
+
+
+def _write_tensors(stored: StoredModule, folder: Path, dtype: torch.dtype) -> str:
+    if not (tensors := stored.tensors()):
+        raise ValueError(f"{stored.attribute} has never changed, so no checkpoint has its weights")
+    converted = {k: x.to(dtype) if x.is_floating_point() else x for k, x in tensors.items()}
+    importlib.import_module("safetensors.torch").save_file(converted, folder / "model.safetensors")
+    rest = ", which lacks the frozen parameters" if stored.constants else ""
+    return f"safetensors.torch.load_file reads model.safetensors{rest}"
+
+
+def export(run: str, folder: Path, attribute: str | None, dtype: str, merges: bool) -> str:
+    """Writes `folder` whole or not at all, and returns how to load it."""
+    if not (checkpoint := actor_checkpoint(run)):
+        raise ValueError(f"expected a checkpoint of a replicated actor in '{run}', found none")
+    if folder.exists():
+        raise ValueError(f"'{folder}' exists; name a new folder")
+    stored = StoredModule(checkpoint, attribute)
+    folder.absolute().parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".partial-", dir=folder.absolute().parent) as scratch:
+        partial = Path(scratch, "model")
+        partial.mkdir()
+        if stored.recipe:
+            advice = _write_model(stored, partial, _DTYPES[dtype], merges)
+        else:
+            advice = _write_tensors(stored, partial, _DTYPES[dtype])
+        for path in partial.iterdir():
+            descriptor = os.open(path, os.O_RDONLY)
+            os.fsync(descriptor)
+            os.close(descriptor)
+        shutil.move(partial, folder)
+    return f"{stored.attribute} after {stored.updates} updates; {advice}"
+
+
+def main() -> None:
+    """apps/teson/export.cpp gives the arguments."""
+    run, folder, attribute, dtype, merges = sys.argv[1:]
+    try:
+        text = export(run, Path(folder), attribute or None, dtype, merges == "merge")
+    except (ValueError, OSError, ImportError) as error:
+        print(f"teson: {error}", file=sys.stderr)
+        sys.exit(2 if isinstance(error, ValueError) else 1)
+    print(f"'{folder}' is written: {text}")

@@ -1,0 +1,165 @@
+"""Reads one module from a replicated actor's checkpoint, without the actor's code."""
+
+from __future__ import annotations
+
+import bisect
+import ctypes
+import itertools
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from teson.launch import FilePath, StateDict
+from teson.launch.state.model_index import tensors_of
+from teson.launch.state.values import ValueReader, checksums, hash_bytes
+
+_CHECKPOINT = re.compile(r"inc-(\d+)-step-(\d+)")
+_HEADER_BYTES = 4096
+_READ_BYTES = 16 << 20
+
+
+def actor_checkpoint(path: FilePath) -> Path | None:
+    """Returns the newest checkpoint of a run or a name, or `path` itself, if it is an actor's."""
+    folder = Path(path)
+    candidates = [folder, *folder.glob("inc-*"), *folder.glob("checkpoints/inc-*")]
+    matches = ((_CHECKPOINT.fullmatch(each.name), each) for each in candidates)
+    found = sorted((int(match[1]), int(match[2]), each) for match, each in matches if match)
+    manifest = found[-1][2] / "manifest.json" if found else None
+    if manifest and manifest.exists() and b"teson.replicated.worker" in manifest.read_bytes():
+        return manifest.parent
+    return None
+
+
+class _Section:
+    """The bytes of one section (docs/formats/checkpoint.md). A read checks each block."""
+
+    def __init__(self, folder: Path, manifest: StateDict, name: str) -> None:
+        section = next(each for each in manifest["sections"] if each["name"] == name)
+        self.size: int = section["bytes"]
+        self._block = manifest["block_bytes"]
+        self._paths = [folder / f"{name}-{n:05}.bin" for n in range(len(section["files"]))]
+        self._starts = [0, *itertools.accumulate(each["bytes"] for each in section["files"])]
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Returns at least one and at most `size` bytes."""
+        index = bisect.bisect(self._starts, offset) - 1
+        payload = self._starts[index + 1] - self._starts[index]
+        offset -= self._starts[index]
+        end = min(offset + size, offset + _READ_BYTES, payload)
+        first = offset // self._block
+        blocks = []
+        with self._paths[index].open("rb") as file:
+            for number in range(first, -(-end // self._block)):
+                begin = number * self._block
+                length = min(self._block, payload - begin)
+                blocks.append(os.pread(file.fileno(), length, _HEADER_BYTES + begin))
+                stored = os.pread(file.fileno(), 8, _HEADER_BYTES + payload + 8 * number)
+                if (
+                    len(blocks[-1]) != length
+                    or hash_bytes(blocks[-1]).to_bytes(8, "little") != stored
+                ):
+                    raise ValueError(f"'{self._paths[index]}' is damaged in block {number}")
+        return b"".join(blocks)[offset - first * self._block : end - first * self._block]
+
+
+def _open(folder: Path) -> ValueReader:
+    text = (folder / "manifest.json").read_bytes()
+    if f"{hash_bytes(text[14:-32]):016x}".encode() != text[-19:-3]:
+        raise ValueError(f"'{folder}/manifest.json' is damaged")
+    manifest = json.loads(text)["checkpoint"]
+    script = _Section(folder, manifest, "script")
+    sizes = [script.size]
+    if any(each["name"] == "script_parts" for each in manifest["sections"]):
+        parts = _Section(folder, manifest, "script_parts")
+        sizes = list(memoryview(parts.read(0, parts.size)).cast("Q"))
+
+    def read(part: int, offset: int, address: int, size: int) -> None:
+        done = 0
+        while done < size:
+            data = script.read(sum(sizes[:part]) + offset + done, size - done)
+            ctypes.memmove(address + done, data, len(data))
+            done += len(data)
+
+    return ValueReader(read, sizes, torch.device("cpu"))
+
+
+class StoredModule:
+    """Raises ValueError or OSError. Without an `attribute`, it is the one trained module."""
+
+    def __init__(self, checkpoint: Path, attribute: str | None) -> None:
+        self._reader = _open(checkpoint)
+        kept = self._reader.skeleton["kept"]
+        modules = {
+            name.removeprefix("self."): name
+            for name, state in kept.items()
+            if isinstance(state, dict) and state.get("settings") and "constants" in state
+        }
+        trained = [each for each, name in modules.items() if kept[name]["gradients"]]
+        if attribute is None and len(trained) == 1:
+            attribute = trained[0]
+        if attribute is None or attribute not in modules:
+            raise ValueError(
+                f"expected one of the modules in '{checkpoint}' as the attribute: "
+                f"{', '.join(modules) or 'it has none'}; found {attribute!r}"
+            )
+        name = modules[attribute]
+        self.attribute = attribute
+        self._slots: StateDict = kept[name]["tensors"]
+        self.constants: dict[str, int] = kept[name]["constants"]  # checksums of frozen parameters
+        actor = kept["self"]
+        self.recipe: StateDict | None = actor.get("recipes", {}).get(name)
+        self.updates: int = actor.get("updates", {"counts": {}})["counts"].get(name, 0)
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        return {name: self._reader.load(slot) for name, slot in self._slots.items()}
+
+    @torch.no_grad()
+    def load_into(self, module: torch.nn.Module) -> None:
+        places = tensors_of(module)
+        for name, slot in self._slots.items():
+            if name not in places or tuple(places[name].shape) != slot.shape:
+                raise ValueError(
+                    f"{self.attribute} has {name} of shape {list(slot.shape)}, which the module "
+                    "does not have"
+                )
+            if places[name].is_meta:
+                raise ValueError(f"{name} is on the meta device; call module.to_empty() first")
+        for name, slot in self._slots.items():
+            places[name].copy_(self._reader.load(slot))
+
+    def differing_constants(self, module: torch.nn.Module) -> list[str]:
+        """Names the frozen parameters that the actor had with other values than `module`."""
+        places: Any = tensors_of(module)
+        sums = (
+            (key, checksums([places[key]]) if key in places else None) for key in self.constants
+        )
+        return [key for key, found in sums if found != [self.constants[key]]]
+
+
+def recipe_of(module: Any) -> StateDict | None:
+    """Returns what `teson export` needs to build a model of transformers or of PEFT again."""
+    base = module.get_base_model() if hasattr(type(module), "peft_config") else module
+    library = type(base).__module__.partition(".")[0]
+    if library != "transformers" or not hasattr(type(base), "save_pretrained"):
+        return None
+    adapter = None
+    if base is not module:
+        adapter = json.dumps(module.peft_config[module.active_adapter].to_dict(), default=_as_json)
+    frozen = [each for each in base.parameters() if not each.requires_grad]
+    generation = getattr(base, "generation_config", None)
+    return {
+        "class": type(base).__name__,
+        "config": json.dumps(base.config.to_dict(), default=_as_json),
+        "generation": generation and json.dumps(generation.to_diff_dict(), default=_as_json),
+        "source": str(base.name_or_path),
+        "dtype": (frozen or list(base.parameters()))[0].dtype,
+        "adapter": adapter,
+    }
+
+
+def _as_json(value: object) -> object:
+    return sorted(value) if isinstance(value, set) else str(value)

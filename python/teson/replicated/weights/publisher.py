@@ -1,0 +1,102 @@
+"""Serves pulls on a replicated actor's leader, also while a call is running there."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from typing import Callable
+
+from teson.common.encoding import codec
+from teson.launch.serving.worker import ServingWorker
+
+from ..link import Link
+from .connection import ERRORS
+from .protocol import Request, Status
+from .sender import Sender
+from .versions import Taste, taste_of
+
+# A version is dropped once so many updates in a row have been published for nobody.
+_UNPULLED_MAX = 16
+
+
+class Publisher:
+    """Keeps a version of each module that generators pull, for the pulls that would have to wait.
+
+    The leader calls `publish` after each journaled call, and before its answer leaves. So a pull
+    that follows an answer never gets an older version. A thread takes the front's pulls over a link
+    of their own, and declines one unless this worker has published after all answered calls."""
+
+    def __init__(self, worker: ServingWorker, connect: Callable[[], Link]) -> None:
+        self._worker = worker
+        self._connect = connect
+        self._sender = Sender(worker.updates_of)
+        self._published_call = 0
+        self._unpulled: dict[Taste, int] = {}  # the updates since the last pull
+        self._check_seconds = 0.0  # how long the quickest renewal has taken
+        self._thread: threading.Thread | None = None
+
+    def send(self, name: str, requests: list[Request], has_waited: bool) -> Status:
+        """Serves a pull between two calls. All workers call this through `once`."""
+        learner = self._worker.instance
+        self.publish(call_seconds=0.0)
+        status = self._sender.send(learner, name, requests)
+        for request in requests if status == Status.SENT else ():
+            taste = taste_of(name, request)
+            # A broadcast needs no copy in host memory, unless generators pull during updates.
+            if has_waited and taste not in self._sender.versions:
+                self._sender.renew(learner, taste, [request])
+            self._unpulled[taste] = 0
+        self._listen()
+        return status
+
+    def publish(self, call_seconds: float) -> None:
+        """Only a checksum shows a write through `.data`, so a check follows any slow call."""
+        number = self._worker.next_call - 1
+        if number == self._published_call:
+            return
+        has_written = self._worker.has_written_weights or number > self._published_call + 1
+        if self._sender.versions and (has_written or call_seconds > self._check_seconds):
+            began = time.monotonic()
+            for taste in list(self._sender.versions):
+                self._unpulled[taste] = self._unpulled.get(taste, 0) + has_written
+                if not self._renew(taste):
+                    versions = self._sender.versions.items()
+                    self._sender.versions = {key: each for key, each in versions if key != taste}
+            seconds = time.monotonic() - began
+            self._check_seconds = min(self._check_seconds or seconds, seconds)
+        self._published_call = number
+        self._listen()
+
+    def _renew(self, taste: Taste) -> bool:
+        if self._unpulled[taste] > _UNPULLED_MAX or self._sender.has_backlog():
+            return False
+        try:
+            self._sender.renew(self._worker.instance, taste, [])
+        except (AttributeError, TypeError):  # The module is gone. The next pull gets this error.
+            return False
+        return True
+
+    def _listen(self) -> None:
+        if self._sender.versions and not (self._thread and self._thread.is_alive()):
+            self._thread = threading.Thread(target=self._serve, name="pulls", daemon=True)
+            self._thread.start()
+
+    def _serve(self) -> None:
+        with contextlib.suppress(*ERRORS), contextlib.closing(self._connect()) as link:
+            while True:
+                name, requests, answered_call = codec.decode(memoryview(link.recv_bytes()))
+                if self._published_call < answered_call:  # Another worker leads.
+                    return
+                link.send_bytes(codec.encode(self._send_published(name, requests)))
+
+    def _send_published(self, name: str, requests: list[Request]) -> bool:
+        published = self._sender.versions
+        tastes = [taste_of(name, each) for each in requests]
+        pairs = list(zip(tastes, requests))
+        if not all(each in published and published[each].can_serve(x) for each, x in pairs):
+            return False
+        for taste, request in pairs:
+            self._unpulled[taste] = 0
+            published[taste].send(request, is_stand_in=True)
+        return True

@@ -1,0 +1,75 @@
+"""Plain transformers loads what `teson export` writes of a replicated actor."""
+
+import pytest
+import torch
+from harness import TESON
+from learners import call
+from preparing import need
+from released_runs import run
+
+import teson
+from teson.actor import Actor, endpoint
+from teson.replicated import pull_weights, save_checkpoint
+
+pytestmark = pytest.mark.forks("transformers")
+
+TOKENS = torch.arange(24).view(4, 1, 6)
+
+
+class Learner(Actor):
+    def __init__(self, source, has_lora):
+        self.job = teson.join()
+        torch.manual_seed(0)
+        self.policy = need("transformers").AutoModelForCausalLM.from_pretrained(source)
+        if has_lora:
+            peft = need("peft")
+            self.policy = peft.get_peft_model(self.policy, peft.LoraConfig(r=2))
+        self.job.shard(self.policy)
+        trained = [each for each in self.policy.parameters() if each.requires_grad]
+        self.optimizer = torch.optim.SGD(trained, lr=0.5)
+
+    @endpoint
+    def update(self):
+        self.job.accumulate(lambda x: self.policy(x, labels=x).loss.backward(), list(TOKENS))
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+
+@pytest.mark.parametrize(
+    ("has_lora", "shards"),
+    [pytest.param(False, 1, marks=pytest.mark.slow), pytest.param(True, 2, marks=pytest.mark.soak)],
+)
+def test_an_export_has_the_logits_of_plain_training(case, spawn, has_lora, shards):
+    transformers = need("transformers")
+    models = transformers.AutoModelForCausalLM
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "vocab_size": 50}
+    config = transformers.LlamaConfig(num_attention_heads=2, tie_word_embeddings=True, **sizes)
+    source = str(case.folder / "base")
+    models.from_config(config).save_pretrained(source)
+    plain = Learner(source, has_lora)
+    for _ in range(2):
+        for tokens in TOKENS:
+            plain.policy(tokens, labels=tokens).loss.backward()
+        plain.optimizer.step()
+        plain.optimizer.zero_grad()
+    expected = plain.policy(TOKENS[0]).logits
+
+    learner = spawn(Learner, source, has_lora, shards=shards)
+    generator = models.from_pretrained(source)
+    for version in 1, 2:
+        call(learner.update)
+        lora = "merged" if has_lora else None
+        assert pull_weights(learner, "policy", into=generator, lora=lora) == version
+    torch.testing.assert_close(generator(TOKENS[0]).logits, expected)
+    saved = save_checkpoint(learner, "second")
+    call(learner.update)
+
+    run(case, TESON.absolute(), "export", saved, "whole", *["--merge"] * has_lora)
+    exported = models.from_pretrained(case.folder / "whole")
+    torch.testing.assert_close(exported(TOKENS[0]).logits, expected)
+    if has_lora:
+        run(case, TESON.absolute(), "export", saved, "adapter")
+        adapted = need("peft").PeftModel.from_pretrained(
+            models.from_pretrained(source), case.folder / "adapter"
+        )
+        torch.testing.assert_close(adapted(TOKENS[0]).logits, expected)

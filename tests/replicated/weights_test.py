@@ -1,0 +1,126 @@
+"""What travels in a pull, and in which form. These tests need no second process."""
+
+import copy
+import random
+import socket
+from contextlib import closing
+
+import pytest
+import torch
+from harness import HANG_SECONDS
+from preparing import need
+from sweeps import SEED
+
+from teson.replicated.weights import deltas
+from teson.replicated.weights.connection import Connection
+from teson.replicated.weights.forms import weights_in
+from teson.replicated.weights.protocol import Form, Request
+from teson.replicated.weights.receiver import _Transfer
+from teson.replicated.weights.sender import Sender
+from teson.replicated.weights.targets import target_for
+
+pytestmark = pytest.mark.one_process
+
+
+def bits(tensor):
+    return tensor.contiguous().view(-1).view(torch.uint8)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64, torch.bool])
+def test_a_delta_gives_the_same_bits(dtype):
+    dice = random.Random(SEED)
+    for count in 0, 1, 3, 400:
+        old = torch.zeros(70, 90, dtype=dtype)
+        new = old.clone()
+        for place in [*dice.sample(range(6300), count), 0, 255, 510, 6299][: 2 * count]:
+            new.view(-1)[place] = dice.choice([-0.0, float("nan"), 1.0])
+        delta = deltas.between(old, new)
+        for target in old.clone(), old.T.contiguous().T:
+            deltas.apply(delta, target)
+            assert torch.equal(bits(target), bits(new))
+    assert deltas.between(old, torch.ones_like(old)) is None
+
+
+class Link:
+    """Pulls the attribute `model` of this object, and counts the bytes that arrive."""
+
+    def __init__(self, model):
+        self.model = model
+        self.sender = Sender(lambda _: 0)
+
+    def pull(self, into, form=Form(), cache=None):  # noqa: B008
+        target = target_for(into, form, cache)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            fields = "secret", False, HANG_SECONDS, target.held(), form, None, None
+            request = Request(*listener.getsockname(), *fields, target.is_module)
+            self.sender.send(self, "model", [request])
+            with closing(Connection.accept(listener, request)) as connection:
+                sizes, receive = [], connection.receive_memory
+                connection.receive_memory = lambda view: (sizes.append(len(view)), receive(view))
+                _Transfer(None, "model", target, None, HANG_SECONDS)._load(connection)
+        return sum(sizes)
+
+    def update(self):
+        self.model.weight.data.view(-1)[::50] += 1
+
+
+def test_only_changes_travel_and_a_generator_that_is_behind_gets_everything():
+    link = Link(torch.nn.Linear(500, 400))
+    whole = 2 * 500 * 400
+    first, second = (torch.nn.Linear(500, 400).bfloat16() for _ in range(2))
+
+    def assert_pulls(model, least, most):
+        assert least * whole <= link.pull(model) <= most * whole
+        assert torch.equal(model.weight, link.model.weight.bfloat16())
+
+    assert_pulls(first, 1, 1.01)
+    assert_pulls(second, 1, 1.01)
+    assert_pulls(first, 0, 0.005)
+    for _ in range(2):
+        link.update()
+        assert_pulls(first, 0.02, 0.04)  # One element in 50 has changed, and takes three bytes.
+    assert_pulls(second, 1, 1.01)
+    link.update()
+    first.weight.data[7, 7] = 9
+    assert_pulls(first, 1, 1.01)
+
+
+def test_a_function_with_a_cache_gets_whole_tensors_of_which_only_changes_travel():
+    link = Link(torch.nn.Linear(500, 400))
+    cache = {}
+    for most in 1.01, 0.04:
+        found = {}
+        assert link.pull(found.update, Form(dtype="bfloat16"), cache) <= most * 2 * 500 * 400
+        expected = copy.deepcopy(link.model).bfloat16().state_dict()
+        torch.testing.assert_close(found, dict(expected), rtol=0, atol=0)
+        link.update()
+
+
+def tiny(name, **settings):
+    transformers = need("transformers")
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "vocab_size": 50}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = transformers.AutoConfig.for_model(name, **sizes, **heads, **settings)
+    return transformers.AutoModelForCausalLM.from_config(config)
+
+
+def assert_is_file(module, form, path):
+    found = {each.name: each.tensor for each in weights_in(module, form)}
+    torch.testing.assert_close(found, need("safetensors.torch").load_file(path), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_the_forms_are_what_the_libraries_save(tmp_path):
+    peft = need("peft")
+    experts = tiny("mixtral", num_local_experts=4)
+    experts.save_pretrained(tmp_path / "experts")
+    assert_is_file(experts, Form(checkpoint_names=True), tmp_path / "experts/model.safetensors")
+
+    settings = {"target_modules": ["q_proj", "up_proj"], "modules_to_save": ["model.norm"]}
+    lora = peft.LoraConfig(r=2, init_lora_weights=False, **settings)
+    model = peft.get_peft_model(tiny("llama", tie_word_embeddings=True), lora)
+    model.save_pretrained(tmp_path / "apart")
+    assert_is_file(model, Form(lora="apart"), tmp_path / "apart/adapter_model.safetensors")
+    copy.deepcopy(model).merge_and_unload().save_pretrained(tmp_path / "merged")
+    merged = Form(lora="merged", checkpoint_names=True)
+    assert_is_file(model, merged, tmp_path / "merged/model.safetensors")

@@ -3,7 +3,7 @@
 #include <CLI/CLI.hpp>
 
 #include "apps/teson/number_range.h"
-#include "teson/hosts/health/deep_check.h"
+#include "teson/hosts/deep_check.h"
 
 namespace teson::apps {
 

@@ -21,7 +21,7 @@
 #include "teson/hosts/health/fabric_check.h"
 #include "teson/hosts/health/gpu_health.h"
 #include "teson/hosts/installed_torch.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/limits.h"
 #include "teson/hosts/local_gpus.h"
 #include "teson/hosts/programs.h"
@@ -98,12 +98,14 @@ void check_limits(Checkup& checkup) {
 }
 
 void check_schedulers(Checkup& checkup) {
-  if (const auto slurm = cluster::ask_slurm({"sinfo", "--version"})) {
-    checkup.show("slurm", *slurm);
-    checkup.show("", cluster::ask_slurm({"sinfo", "--noheader", "--format=%P: %D nodes, gres %G"}));
+  for (const cluster::Launcher* launcher : cluster::launchers()) {
+    const auto commands = launcher->checkup_commands();
+    const auto version = answer_of(commands.front());
+    if (!version) continue;
+    checkup.show(commands.front().front(), *version);
+    for (std::size_t i = 1; i < commands.size(); ++i)
+      checkup.show("", answer_of(commands[i]));
   }
-  if (const auto kubectl = answer_of({"kubectl", "version", "--client"}))
-    checkup.show("kubectl", *kubectl);
 }
 
 // Only the worker and its engines are bound to one release of torch. Without them, the other

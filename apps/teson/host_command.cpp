@@ -31,7 +31,7 @@
 #include "teson/hosts/health/machine_health.h"
 #include "teson/hosts/host_files.h"
 #include "teson/hosts/launchers/agents.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/local_gpus.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/run_signals.h"
@@ -129,9 +129,7 @@ Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, const HostA
   TESON_TRY(options.address, net::Address::parse(owner.address));
   options.listen = !arguments.listen.empty();
   options.secret = owner.secret;
-  // Several nodes of SLURM's, or pods, may be one machine.
-  for (const char* variable : {"SLURMD_NODENAME", cluster::pod_variable})
-    if (const char* name = std::getenv(variable)) options.name = name;
+  if (const auto name = cluster::own_launcher().node_name(); !name.empty()) options.name = name;
   if (!arguments.name.empty()) options.name = arguments.name;
   cluster::AllocationPlace place;
   if (arguments.rank) place = {arguments.join, *arguments.rank};
@@ -207,7 +205,7 @@ class Deputy {
   void give_up() const {
     const auto summary = job::read_summary(paths_.summary());
     if (!lease_.is_held())
-      cluster::release_orphaned_allocation(!summary || summary->status != "completed");
+      cluster::own_launcher().release_orphaned_job(!summary || summary->status != "completed");
   }
 
  private:
@@ -281,7 +279,7 @@ int serve_allocation(const HostArguments& arguments) {
     if (arguments.give_up_s > 0 &&
         now() > program_seen + std::chrono::seconds(arguments.give_up_s)) {
       say(fmt::format("ending, since no program has used this host for {} s", arguments.give_up_s));
-      cluster::release_orphaned_allocation(false);
+      cluster::own_launcher().release_orphaned_job(false);
       return nobody_came;
     }
   } while (!is_ended_by_signal(ending, server.get(), flags));
@@ -308,11 +306,11 @@ int run_host(const HostArguments& arguments) {
   }
   const sigset_t ending = block_ending_signals(is_started_by_run);
 
-  cluster::publish_pod_gpus();
+  cluster::publish_gpus();
   AgentFlags flags;
   int give_up_s = arguments.give_up_s;
   std::unique_ptr<actor::HostServer> server;
-  cluster::LostPods lost_pods;
+  const auto watch_lost_nodes = cluster::own_launcher().lost_node_watch();
   Deputy deputy(arguments);
   Owner served;
   std::string problem;
@@ -350,7 +348,7 @@ int run_host(const HostArguments& arguments) {
       if (!is_started_by_run) deputy.give_up();
       return nobody_came;
     }
-    lost_pods.look(has_owner);
+    watch_lost_nodes(has_owner);
     if (is_ended_by_signal(ending, server.get(), flags)) break;
   }
   say("ending, and the processes of this host with it");

@@ -95,7 +95,7 @@ bool asks_for_sharding(const std::vector<std::string>& command) {
 
 Result<void> check_libraries(const job::Config& config, const cluster::SessionOptions& options) {
   const auto python = cluster::model_python(config);
-  if (!python || options.pods || options.hosts.container) return {};
+  if (!python || options.on || options.hosts.container) return {};
   auto words = data::python_command("teson.launch.preflight", python->string());
   append(words, config.script.command);
   // A Python that does not work here may be meant for other hosts, whose workers check again.

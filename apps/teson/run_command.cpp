@@ -7,20 +7,18 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "apps/teson/cluster_options.h"
 #include "apps/teson/commands.h"
 #include "apps/teson/deep_check_options.h"
 #include "apps/teson/number_range.h"
-#include "apps/teson/pod_options.h"
 #include "apps/teson/session_arguments.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/json.h"
 #include "teson/console/output.h"
-#include "teson/controller/session/submit.h"
 #include "teson/data/installed_python.h"
-#include "teson/hosts/hosts_wanted.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/hosts/programs.h"
 
 namespace teson::apps {
@@ -35,66 +33,69 @@ struct RunArguments {
   bool aliases_monarch = false;
   int restarts_max = 0;
   cluster::HostsWanted hosts;
-  std::string health = "act";
   double heartbeat_s = to_seconds(actor::default_heartbeat);
-  int spare_timeout_s = 60;
-  std::string without_spare = "share";
-  std::string on;
-  cluster::PodsWanted pods;
+  cluster::SparePolicy spares;
+  std::shared_ptr<const cluster::Launcher> on;
   bool print = false;
 };
 
-Result<void> submit_script(RunArguments arguments) {
-  const std::filesystem::path script = arguments.command.front();
-  const std::string name = cluster::kubernetes_name(arguments.is_module ? default_name(script, true)
-                                                                        : script.stem().string());
-  arguments.pods.nodes = arguments.hosts.count;
-  arguments.pods.spares = arguments.hosts.spares;
-  arguments.pods.encrypt = arguments.hosts.encrypt;
-  arguments.pods.words.assign(arguments.command.begin() + 1, arguments.command.end());
-  std::string source = "# The pods run the module " + script.string() + "\n";
-  if (!arguments.is_module) {
-    TESON_TRY(source, read_file(script, script_bytes_max));
-  }
-  cluster::complete_pods(arguments.pods, arguments.hosts.variables,
-                         hash64(source + cluster::shell_command(arguments.pods.words)),
-                         arguments.print);
-  arguments.pods.words.insert(arguments.pods.words.begin(),
-                              arguments.is_module ? script.string() : "/teson/" + name + ".py");
+const char* without_spare(const cluster::SparePolicy& policy) {
+  return policy.may_share ? "share" : "fail";
+}
+
+// The options with which the cluster runs this command again.
+std::string options_for_cluster(const RunArguments& arguments) {
+  const cluster::HostsWanted& hosts = arguments.hosts;
   std::string options = fmt::format(
-      "--health={} --heartbeat={} --spare-timeout={} --without-spare={}", arguments.health,
-      arguments.heartbeat_s, arguments.spare_timeout_s, arguments.without_spare);
-  if (const int gpus = cluster::gpus_of(arguments.pods); gpus > 0)
+      "--health={} --heartbeat={} --spare-timeout={} --without-spare={}", enum_name(hosts.health),
+      arguments.heartbeat_s, arguments.spares.timeout_s, without_spare(arguments.spares));
+  if (const int gpus = arguments.on->gpus_per_node(hosts); gpus > 0)
     options += fmt::format(" --gpus-per-node={}", gpus);
-  for (const std::string& word : arguments.hosts.deep_check.words())
+  for (const std::string& word : hosts.deep_check.words())
     options += " " + cluster::shell_word(word);
   if (arguments.restarts_max > 0)
     options += fmt::format(" --max-restarts={}", arguments.restarts_max);
   if (arguments.is_module) options += " -m";
   if (arguments.aliases_monarch) options += " --monarch";
-  if (!arguments.hosts.interface.empty())
-    options += " --interface=" + cluster::shell_word(arguments.hosts.interface);
-  TESON_TRY(const auto objects,
-            cluster::kubernetes_script_objects(name, source, options, arguments.pods));
+  if (!hosts.interface.empty()) options += " --interface=" + cluster::shell_word(hosts.interface);
+  return options;
+}
+
+Result<void> submit_script(const RunArguments& arguments) {
+  const std::filesystem::path script = arguments.command.front();
+  cluster::Submission submission{.hosts = arguments.hosts,
+                                 .words = {arguments.command.begin() + 1, arguments.command.end()}};
+  auto& program = submission.program.emplace();
+  program.options = options_for_cluster(arguments);
+  if (arguments.is_module) {
+    submission.config.run.name = default_name(script, true);
+    program.module = script;
+    program.source = "# The pods run the module " + program.module + "\n";
+  } else {
+    submission.config.run.name = script.stem();
+    TESON_TRY(program.source, read_file(script, script_bytes_max));
+  }
+  submission.digest = hash64(program.source + cluster::shell_command(submission.words));
   if (arguments.print) {
-    fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
+    TESON_TRY(const auto text, arguments.on->describe(submission));
+    fmt::print("{}", text);
     return {};
   }
-  TESON_TRY(const bool is_submitted, cluster::has_kubernetes_job(name, arguments.pods.digest));
-  if (!is_submitted) TESON_TRY_VOID(cluster::submit_kubernetes_job(name, objects));
-  console::tell(
-      "teson: Kubernetes Job '{0}'. Ctrl-C detaches, the same command "
-      "reattaches, and `kubectl delete job {0}` ends it\n",
-      name);
-  return cluster::follow_kubernetes_job(name, {});
+  TESON_TRY(auto job, arguments.on->find(submission));
+  if (!job) {
+    TESON_TRY(job, arguments.on->submit(submission));
+  }
+  console::tell("teson: {}. Ctrl-C detaches, the same command reattaches, and `{}` ends it\n",
+                job->title(), job->cancel_command());
+  return job->follow({});
 }
 
 Result<void> check_run_hosts(cluster::HostsWanted hosts) {
   if (!hosts.listen.empty() && hosts.count == 0 && hosts.names.empty())
     return fail(ErrorKind::invalid, "--listen: say how many hosts to wait for (--nodes)");
   if (hosts.count == 0)
-    hosts.count =
-        hosts.names.empty() ? cluster::slurm_nodes() : static_cast<int>(hosts.names.size());
+    hosts.count = hosts.names.empty() ? cluster::own_launcher().nodes()
+                                      : static_cast<int>(hosts.names.size());
   TESON_TRY_VOID(cluster::check_hosts(hosts));
   if (!hosts.interface.empty()) TESON_TRY_VOID(cluster::listen_address(hosts));
   return {};
@@ -132,7 +133,8 @@ std::string python_path(bool aliases_monarch) {
 Result<void> exec_script(RunArguments arguments) {
   const cluster::HostsWanted& hosts = arguments.hosts;
   TESON_TRY_VOID(check_run_hosts(hosts));
-  const bool is_alone = hosts.count == 0 && hosts.names.empty() && cluster::slurm_nodes() == 0;
+  const bool is_alone =
+      hosts.count == 0 && hosts.names.empty() && cluster::own_launcher().nodes() == 0;
   if (const auto warning = is_alone ? cluster::check_only_host(hosts.deep_check, {}) : "";
       !warning.empty())
     console::tell("teson: {}\n", warning);
@@ -144,13 +146,13 @@ Result<void> exec_script(RunArguments arguments) {
                                         {"variables", export_variables(hosts)},
                                         {"encrypt", hosts.encrypt},
                                         {"spares", hosts.spares},
-                                        {"gpus_per_node", arguments.pods.gpus_per_node},
-                                        {"health", arguments.health},
+                                        {"gpus_per_node", hosts.gpus_per_node},
+                                        {"health", enum_name(hosts.health)},
                                         {"deep_check", hosts.deep_check.command},
                                         {"deep_check_timeout", hosts.deep_check.timeout_s},
                                         {"heartbeat", arguments.heartbeat_s},
-                                        {"spare_timeout", arguments.spare_timeout_s},
-                                        {"without_spare", arguments.without_spare}});
+                                        {"spare_timeout", arguments.spares.timeout_s},
+                                        {"may_share", arguments.spares.may_share}});
   ::setenv("TESON_ACTOR_HOSTS", wanted.c_str(), 1);
   ::setenv("PYTHONPATH", python_path(arguments.aliases_monarch).c_str(), 1);
   ::setenv("PYTHONUNBUFFERED", "1", 0);
@@ -166,13 +168,12 @@ Result<void> exec_script(RunArguments arguments) {
 }
 
 Result<void> run_program(RunArguments arguments) {
-  arguments.hosts.health = enum_value<cluster::HealthMode>(arguments.health).value();
   std::error_code code;
   if (!arguments.is_module && !std::filesystem::is_regular_file(arguments.command.front(), code)) {
     return fail(ErrorKind::invalid, "expected a Python script, but there is no file '{}'",
                 arguments.command.front());
   }
-  return arguments.on.empty() ? exec_script(arguments) : submit_script(arguments);
+  return arguments.on ? submit_script(arguments) : exec_script(arguments);
 }
 
 void add_host_failure_options(CLI::App& command, RunArguments& arguments) {
@@ -181,20 +182,20 @@ void add_host_failure_options(CLI::App& command, RunArguments& arguments) {
                   "Spare hosts, which replace lost or unhealthy ones")
       ->check(number_from(0, 100'000));
   command
-      .add_option("--spare-timeout", arguments.spare_timeout_s,
+      .add_option("--spare-timeout", arguments.spares.timeout_s,
                   "Seconds that spawn_procs waits for a lost host to be replaced")
-      ->check(number_from(0, 1'000'000))
+      ->check(number_from(0.0, 1'000'000.0))
       ->capture_default_str();
   command
-      .add_option("--without-spare", arguments.without_spare,
-                  "After that wait: share the mesh's other hosts, with a warning, or fail")
+      .add_option_function<std::string>(
+          "--without-spare",
+          [&arguments](const std::string& choice) {
+            arguments.spares.may_share = choice == "share";
+          },
+          "After that wait: share the mesh's other hosts, with a warning, or fail")
       ->check(CLI::IsMember({"share", "fail"}))
-      ->capture_default_str();
-  command
-      .add_option("--health", arguments.health,
-                  "Policy for unhealthy hosts: ignore, observe (log only) or act (use spares)")
-      ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
-      ->capture_default_str();
+      ->default_str(without_spare(arguments.spares));
+  add_health_option(command, arguments.hosts.health, "use spares");
   add_deep_check_options(command, arguments.hosts.deep_check);
   command
       .add_option("--heartbeat", arguments.heartbeat_s,
@@ -210,7 +211,6 @@ void add_run(Commands& commands) {
       "run", "Run a Python actor program; teson.actor.cluster_hosts() returns the hosts given here",
       run_program);
   auto& hosts = arguments->hosts;
-  auto& pods = arguments->pods;
   command->positionals_at_end();
   command->add_option("script", arguments->command, "Python script and its arguments")->required();
   command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
@@ -242,22 +242,11 @@ void add_run(Commands& commands) {
       "'--container-image=IMAGE', or a command, such as 'apptainer exec --nv IMAGE'");
   command->add_flag("--encrypt", hosts.encrypt, "Encrypt all messages between hosts (TLS 1.3)");
   add_host_failure_options(*command, *arguments);
-  auto* on = command->add_option("--on", arguments->on, "kubernetes: run as a Job of --nodes pods")
-                 ->check(CLI::IsMember({"kubernetes"}))
-                 ->excludes("--hosts", "--listen", "--container");
-  command->add_option("--image", pods.image, "Container image with Tesón installed")->needs(on);
-  command->add_option("--claim", pods.claim, "PersistentVolumeClaim for the working directory")
-      ->needs(on);
-  command->add_option("--limits", pods.limits, "Resource limits per pod, such as nvidia.com/gpu=8")
-      ->delimiter(',')
-      ->allow_extra_args(false)
-      ->needs(on);
   command
-      ->add_option("--gpus-per-node", pods.gpus_per_node, "GPUs to request and check on each host")
+      ->add_option("--gpus-per-node", hosts.gpus_per_node, "GPUs to request and check on each host")
       ->check(number_from(1, 1024));
-  add_pod_options(*command, on, pods);
-  command->add_flag("--print", arguments->print, "Print the Kubernetes manifests and exit")
-      ->needs(on);
+  add_cluster_options(*command, arguments->on, arguments->print)
+      ->excludes("--hosts", "--listen", "--container");
 }
 
 }  // namespace teson::apps

@@ -7,9 +7,9 @@
 #include <CLI/CLI.hpp>
 #include <fmt/format.h>
 
+#include "apps/teson/cluster_options.h"
 #include "apps/teson/deep_check_options.h"
 #include "apps/teson/number_range.h"
-#include "apps/teson/pod_options.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/hash.h"
 #include "teson/base/parse_number.h"
@@ -56,7 +56,7 @@ void add_machines(CLI::App& command, SessionArguments& arguments) {
   command.add_option("--interface", hosts.interface,
                      "Network interface for the run's traffic and NCCL's sockets, such as ib0");
   command
-      .add_option("--sbatch", hosts.slurm_options,
+      .add_option("--sbatch", hosts.batch_options,
                   "Pass an option to SLURM, as in --sbatch=--partition=gpu. Repeatable")
       ->allow_extra_args(false);
   command.add_option(
@@ -82,39 +82,8 @@ void add_machines(CLI::App& command, SessionArguments& arguments) {
                    "with this host");
   command.add_flag("--encrypt", hosts.encrypt,
                    "Encrypt all traffic between hosts, including gradients (TLS 1.3)");
-  command
-      .add_option(
-          "--health", arguments.health,
-          "Policy for unhealthy hosts: ignore, observe (log only) or act (migrate to spares)")
-      ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
-      ->capture_default_str();
+  add_health_option(command, hosts.health, "migrate to spares");
   add_deep_check_options(command, hosts.deep_check);
-}
-
-void add_kubernetes(CLI::App& command, SessionArguments& arguments) {
-  auto* on = command
-                 .add_option("--on", arguments.on,
-                             "kubernetes: run as a Job with a pod for each node, in kubectl's "
-                             "current cluster. Rerun the command to reattach")
-                 ->check(CLI::IsMember({"kubernetes"}))
-                 ->excludes("--hosts", "--listen", "--from-here", "--sbatch", "--container");
-  command.add_option("--image", arguments.pods.image, "Container image with Tesón installed")
-      ->needs(on);
-  command
-      .add_option("--claim", arguments.pods.claim,
-                  "PersistentVolumeClaim to mount as every pod's working directory. Without one, "
-                  "checkpoints are lost with the pods")
-      ->needs(on);
-  command
-      .add_option("--limits", arguments.pods.limits,
-                  "Resource limits per pod, such as memory=400Gi,rdma/hca=8")
-      ->delimiter(',')
-      ->needs(on);
-  add_pod_options(command, on, arguments.pods);
-  command
-      .add_flag("--print", arguments.session.dry_run,
-                "Print the Kubernetes manifests as YAML and exit")
-      ->needs(on);
 }
 
 // It never repeats a malformed text, which may be a secret.
@@ -154,6 +123,18 @@ void add_env_option(CLI::App& command, std::vector<std::string>& variables,
       ->allow_extra_args(false);
 }
 
+void add_health_option(CLI::App& command, cluster::HealthMode& mode, const std::string& remedy) {
+  command
+      .add_option_function<std::string>(
+          "--health",
+          [&mode](const std::string& name) {
+            mode = enum_value<cluster::HealthMode>(name).value();
+          },
+          fmt::format("Policy for unhealthy hosts: ignore, observe (log only) or act ({})", remedy))
+      ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
+      ->default_str(std::string(enum_name(mode)));
+}
+
 void add_session_options(CLI::App& command, SessionArguments& arguments) {
   add_overrides(command, arguments.overrides);
   command
@@ -174,7 +155,8 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
                    : fmt::format("expected a time such as 90s, 10m or 2h, found {}", text);
       });
   add_machines(command, arguments);
-  add_kubernetes(command, arguments);
+  add_cluster_options(command, arguments.session.on, arguments.session.dry_run)
+      ->excludes("--hosts", "--listen", "--from-here", "--sbatch", "--container");
   add_monitoring(command, arguments.session.monitor);
   add_env_option(command, arguments.session.hosts.variables, "the controller and all workers");
   command.add_flag("--start-anew", arguments.session.start_anew,
@@ -207,12 +189,9 @@ void settle(SessionArguments& arguments) {
   if (arguments.steps)
     arguments.overrides.push_back(fmt::format("train.steps={}", *arguments.steps));
   if (!arguments.time.empty()) arguments.session.time = job::parse_duration(arguments.time);
-  arguments.session.hosts.health = enum_value<cluster::HealthMode>(arguments.health).value();
-  if (arguments.on.empty()) {
+  if (!arguments.session.on) {
     for (const auto& [name, value] : cluster::named_variables(arguments.session.hosts.variables))
       ::setenv(name.c_str(), value.c_str(), 1);
-  } else {
-    arguments.session.pods = arguments.pods;
   }
   arguments.session.keeps_replicas = std::ranges::any_of(
       arguments.overrides, [](const auto& text) { return text.starts_with("cluster.replicas"); });

@@ -16,9 +16,6 @@ struct SessionArguments {
   std::optional<std::int64_t> steps;
   std::string time;
   std::string run_dir;
-  std::string health = "act";
-  std::string on;
-  cluster::PodsWanted pods;
   cluster::SessionOptions session;
 };
 
@@ -27,6 +24,9 @@ void add_session_options(CLI::App& command, SessionArguments& arguments);
 /// Adds --env. `receivers` completes "Set a variable for".
 void add_env_option(CLI::App& command, std::vector<std::string>& variables,
                     const std::string& receivers);
+
+/// Adds --health. `remedy` says what `act` does.
+void add_health_option(CLI::App& command, cluster::HealthMode& mode, const std::string& remedy);
 
 /// Of a script's run: "train" for train.py, and "sft" for trl.scripts.sft.
 std::string default_name(const std::string& script, bool is_module);

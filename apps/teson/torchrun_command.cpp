@@ -21,6 +21,7 @@
 #include "teson/controller/resolve/resolve.h"
 #include "teson/controller/takeover/lease.h"
 #include "teson/data/installed_python.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/job/config_keys.h"
 #include "teson/torchrun/default_folder.h"
 #include "teson/torchrun/keeper.h"
@@ -134,7 +135,7 @@ Result<int> choose_nodes(TorchrunArguments& arguments, int replicas) {
     return unsupported("--nnodes MIN:MAX with --replicas", "all groups need the same fixed size");
   if (least < nodes) hosts.count_min = least;
   if (nodes > 1 || hosts.spares > 0 || !hosts.names.empty() || !hosts.listen.empty() ||
-      !hosts.slurm_options.empty() || arguments.session.pods)
+      !hosts.batch_options.empty() || arguments.session.on)
     hosts.count = replicas * nodes;
   return nodes;
 }
@@ -159,7 +160,7 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
   // Other arguments make another run, as do the tasks of a job array.
   const std::string name = fmt::format(
       "{}-{:08x}", default_name(command.front(), arguments.values["module"] == "1").substr(0, 32),
-      hash64(job::toml_value(command) + cluster::variable("SLURM_ARRAY_TASK_ID")) >> 32);
+      hash64(job::toml_value(command) + cluster::own_launcher().array_task()) >> 32);
   const std::string defaults = fmt::format(
       "run.name = \"{}\"\nscript.torchrun = true\nscript.command = {}\nscript.options = "
       "{}\nbatch.lanes = 4096\n"
@@ -227,7 +228,7 @@ Result<int> run_job(TorchrunArguments& arguments) {
   cluster::SessionOptions& session = arguments.session;
   cluster::HostsWanted& hosts = session.hosts;
   std::optional<torchrun::Rendezvous> rendezvous;
-  if (hosts.names.empty() && hosts.listen.empty() && !session.pods) {
+  if (hosts.names.empty() && hosts.listen.empty() && !session.on) {
     TESON_TRY(rendezvous, torchrun::find_rendezvous(config));
   }
   if (rendezvous) torchrun::export_to_node(config);
@@ -235,8 +236,8 @@ Result<int> run_job(TorchrunArguments& arguments) {
 
   // A pod finds its folder by the run's name, like a command that sets that name.
   const auto sets_name = [](const std::string& set) { return set.starts_with("run.name"); };
-  const bool is_named = !config.run.dir.empty() || session.pods ||
-                        std::ranges::any_of(arguments.overrides, sets_name);
+  const bool is_named =
+      !config.run.dir.empty() || session.on || std::ranges::any_of(arguments.overrides, sets_name);
   torchrun::DefaultFolder folder(config.run.name, rendezvous ? rendezvous->endpoint : "");
   if (rendezvous) {
     const auto named_dir = is_named ? job::run_dir(config) : std::filesystem::path();
@@ -253,7 +254,7 @@ Result<int> run_job(TorchrunArguments& arguments) {
   }
   if (!is_named) {
     // The same command attaches to a SLURM job that it has submitted.
-    const bool runs_here = !session.dry_run && !cluster::is_for_slurm(hosts);
+    const bool runs_here = !session.dry_run && !cluster::submits_to(hosts);
     TESON_TRY(config.run.dir, runs_here ? folder.claim() : folder.first());
   }
   return cluster::run_session(config, session);

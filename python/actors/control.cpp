@@ -16,6 +16,7 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/json.h"
 #include "teson/base/log.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/net/loop.h"
 
 namespace teson::python {
@@ -85,22 +86,31 @@ Result<Json> stop_actor(const Json& request) {
 }
 
 cluster::HostsWanted hosts_wanted(const Json& request) {
-  return {.count = request.value("nodes", 0),
-          .spares = request.value("spares", 0),
-          .names = request.value("names", std::vector<std::string>()),
-          .listen = request.value("listen", ""),
-          .encrypt = request.value("encrypt", false),
-          .health = enum_value<cluster::HealthMode>(request.value("health", "act")).value(),
-          .gpus_per_node = request.value("gpus_per_node", 0),
-          .interface = request.value("interface", ""),
-          .container = {request.value("container", "")},
-          .deep_check = {request.value("deep_check", ""),
-                         request.value("deep_check_timeout", cluster::DeepCheck().timeout_s)}};
+  const cluster::HostsWanted usual;
+  return {
+      .count = request.value("nodes", 0),
+      .spares = request.value("spares", 0),
+      .names = request.value("names", std::vector<std::string>()),
+      .listen = request.value("listen", ""),
+      .encrypt = request.value("encrypt", false),
+      .health = enum_value<cluster::HealthMode>(request.value("health", "")).value_or(usual.health),
+      .gpus_per_node = request.value("gpus_per_node", 0),
+      .interface = request.value("interface", ""),
+      .container = {request.value("container", "")},
+      .deep_check = {request.value("deep_check", ""),
+                     request.value("deep_check_timeout", usual.deep_check.timeout_s)}};
 }
 
 SparePolicy spare_policy(const Json& request) {
-  return {.timeout = from_seconds(request.value("spare_timeout", 60.0)),
-          .may_share = request.value("without_spare", "share") == "share"};
+  const SparePolicy usual;
+  return {.timeout_s = request.value("spare_timeout", usual.timeout_s),
+          .may_share = request.value("may_share", usual.may_share)};
+}
+
+/// Of the options of `teson run` that Python reads itself.
+Result<Json> default_options(const Json&) {
+  return Json{{"heartbeat", to_seconds(actor::default_heartbeat)},
+              {"spare_timeout", SparePolicy().timeout_s}};
 }
 
 Result<Json> launch(const Json& request) {
@@ -115,7 +125,7 @@ Result<Json> attach_allocation(const Json& request) {
                                .hosts = hosts_wanted(request),
                                .policy = spare_policy(request),
                                .is_local = request.at("is_local"),
-                               .has_slurm_nodes = request.at("has_slurm_nodes")};
+                               .scheduler = cluster::find_launcher(request.value("scheduler", ""))};
   allocation.policy.advice = "request a job with more spares";
   for (const auto& [name, value] : request.at("variables").items())
     allocation.variables[name] =
@@ -203,6 +213,7 @@ Result<Json> perform(std::string_view operation, const char* request) try {
   static const std::map<std::string_view, Result<Json> (*)(const Json&)> operations{
       {"start_owner", start_owner},
       {"attach", attach},
+      {"default_options", default_options},
       {"serve", serve},
       {"host_actor", host_actor},
       {"stop_actor", stop_actor},

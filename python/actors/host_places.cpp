@@ -120,9 +120,9 @@ Result<HostPlaces::Agents> HostPlaces::choose(const actor::Region& region, bool 
       continue;
     }
     if (!place.waits_until) {
-      place.waits_until = now() + policy_.timeout;
+      place.waits_until = now() + from_seconds(policy_.timeout_s);
       say_(fmt::format("host '{}' is lost; waiting up to {:g} s for a spare (--spare-timeout)",
-                       place.agent->host.name(), to_seconds(policy_.timeout)));
+                       place.agent->host.name(), policy_.timeout_s));
     }
     must_wait |= now() < *place.waits_until;
     lost.push_back(rank);

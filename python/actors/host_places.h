@@ -11,6 +11,7 @@
 
 #include "teson/actor/system.h"
 #include "teson/hosts/host_files.h"
+#include "teson/hosts/hosts_wanted.h"
 
 namespace teson::python {
 
@@ -19,12 +20,7 @@ struct HostAgent {
   actor::Actor<cluster::HostFiles> files;
 };
 
-/// What happens to new procs for a lost host while there is no spare.
-struct SparePolicy {
-  Duration timeout{};      ///< how long they wait for one
-  bool may_share = false;  ///< whether they then start on the other hosts of their mesh
-  std::string advice = "add --spares";  ///< how the user gets more spares
-};
+using cluster::SparePolicy;
 
 /// Decides which host stands behind each index of a pool. A spare takes the index of a lost
 /// or unhealthy host when procs are next started there, and keeps it. The caller locks.

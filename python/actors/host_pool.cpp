@@ -22,7 +22,7 @@ HostPool::HostPool(actor::System& system, Options options)
   }
   health_ = std::make_shared<cluster::HealthWatch>(
       system, options_.run_folder.string(), options_.gpus_per_node, options_.python,
-      options_.has_slurm_nodes, std::vector<std::string>(), std::move(events));
+      options_.scheduler, std::vector<std::string>(), std::move(events));
 }
 
 cluster::HealthWatch::Events HostPool::health_events() {

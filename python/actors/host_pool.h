@@ -16,6 +16,7 @@
 #include "teson/hosts/health/health_watch.h"
 #include "teson/hosts/host_roster.h"
 #include "teson/hosts/hosts_wanted.h"
+#include "teson/hosts/launchers/launcher.h"
 
 namespace teson::python {
 
@@ -30,8 +31,8 @@ class HostPool {
     cluster::HealthMode health = cluster::HealthMode::act;
     cluster::DeepCheck deep_check;
     int gpus_per_node = 0;
-    std::string python;  ///< checks the GPUs
-    bool has_slurm_nodes = false;
+    std::string python;                            ///< checks the GPUs
+    const cluster::Launcher* scheduler = nullptr;  ///< of the hosts
     std::filesystem::path run_folder;
     std::filesystem::path spool_folder;
     std::function<void(const std::string&)> say;

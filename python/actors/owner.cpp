@@ -17,7 +17,7 @@
 #include "teson/base/random.h"
 #include "teson/console/output.h"
 #include "teson/controller/admin/admin_client.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/hosts/programs.h"
 
 namespace teson::python {
@@ -97,14 +97,14 @@ Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::st
 
 Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy policy,
                                       const fs::path& programs, const std::string& python) {
-  const int given =
-      wanted.names.empty() ? cluster::slurm_nodes() : static_cast<int>(wanted.names.size());
+  const int given = wanted.names.empty() ? cluster::own_launcher().nodes()
+                                         : static_cast<int>(wanted.names.size());
   if (wanted.count == 0 && given == 0) {
     if (wanted.spares > 0) return fail(ErrorKind::invalid, "--spares needs --nodes or --hosts");
     return Launched{0, "127.0.0.1"};
   }
   if (wanted.count == 0) wanted.count = std::max(given - wanted.spares, 1);
-  const bool has_launcher = !wanted.names.empty() || wanted.uses_allocation();
+  const bool has_launcher = !wanted.names.empty() || cluster::uses_allocation(wanted);
   if (has_launcher && wanted.count + wanted.spares > given) {
     return fail(ErrorKind::invalid,
                 "--nodes {} and --spares {} are more than the {} of --hosts or this SLURM job",
@@ -112,7 +112,7 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
   }
   if (has_launcher) wanted.spares = given - wanted.count;
   wanted.from_here = !has_launcher && wanted.listen.empty();
-  if (wanted.from_here && !cluster::can_submit_to_slurm())
+  if (wanted.from_here && !cluster::batch_launcher())
     return fail(ErrorKind::invalid,
                 "--nodes: there is no SLURM here; add --hosts, --listen or --on kubernetes");
   const bool by_hand = !has_launcher && !wanted.from_here;
@@ -123,7 +123,8 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
 
   TESON_TRY(const auto bind, cluster::listen_address(wanted));
   HostPool::Options options = pool_options(wanted, std::move(policy), python);
-  options.has_slurm_nodes = wanted.from_here || wanted.uses_allocation();
+  if (wanted.from_here || cluster::uses_allocation(wanted))
+    options.scheduler = cluster::scheduler_of(wanted);
   if (by_hand) options.spares.reset();
   const auto hosts = std::make_shared<HostPool>(system_, std::move(options));
   const std::lock_guard lock(mutex_);
@@ -152,7 +153,7 @@ Result<std::string> Owner::attach(Allocation allocation, const std::string& pyth
   TESON_TRY(const auto bind, allocation.is_local ? net::Address::tcp("127.0.0.1", 0, wanted.encrypt)
                                                  : cluster::listen_address(wanted));
   HostPool::Options options = pool_options(wanted, std::move(allocation.policy), python);
-  options.has_slurm_nodes = allocation.has_slurm_nodes;
+  options.scheduler = allocation.scheduler;
   const auto hosts = std::make_shared<HostPool>(system_, std::move(options));
   const std::lock_guard adding(mutex_);
   TESON_TRY(const auto address, listen(bind));

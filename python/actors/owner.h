@@ -16,6 +16,7 @@
 #include "teson/actor/system.h"
 #include "teson/hosts/allocation.h"
 #include "teson/hosts/hosts_wanted.h"
+#include "teson/hosts/launchers/launcher.h"
 #include "teson/job/run_folder.h"
 
 namespace teson::python {
@@ -60,8 +61,8 @@ class Owner {
     std::string folder;
     cluster::HostsWanted hosts;
     SparePolicy policy;
-    bool is_local = false;  ///< its agents run on this machine
-    bool has_slurm_nodes = false;
+    bool is_local = false;                         ///< its agents run on this machine
+    const cluster::Launcher* scheduler = nullptr;  ///< of the hosts
     cluster::VariableChanges variables;
   };
 

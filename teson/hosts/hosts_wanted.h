@@ -1,17 +1,11 @@
 #pragma once
 
 #include <cstdint>
-#include <filesystem>
-#include <set>
 #include <string>
 #include <vector>
 
-#include "teson/base/error.h"
-#include "teson/hosts/health/deep_check.h"
-#include "teson/hosts/launchers/agents.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
-#include "teson/job/run_folder.h"
-#include "teson/net/address.h"
+#include "teson/hosts/deep_check.h"
+#include "teson/hosts/launchers/container.h"
 
 namespace teson::cluster {
 
@@ -42,7 +36,7 @@ struct HostsWanted {
   /// SLURM starts agents alone, in a job of theirs: its nodes need not share a folder with this
   /// machine, from which the run is watched.
   bool from_here = false;
-  std::string job_mark;  ///< of that job: see SlurmRequest::mark
+  std::string job_mark;  ///< by which that job is found, since its number is not known
   bool encrypt = false;  ///< all that machines say to each other
   HealthMode health = HealthMode::act;
   /// What machines have of the run's folder is of earlier runs.
@@ -50,7 +44,7 @@ struct HostsWanted {
   KeptRounding keeps;
   int gpus_per_node = 0;  ///< 0: none are asked for
   std::string interface;  ///< of the network that carries the run's traffic; empty: by the route
-  std::vector<std::string> slurm_options;  ///< the site's own, for sbatch or salloc
+  std::vector<std::string> batch_options;  ///< the site's own, as after --sbatch
   Container container;
   bool has_local_agent = false;        ///< this machine is one of those that join at `listen`
   std::vector<std::string> variables;  ///< for the workers, as after --env
@@ -59,26 +53,13 @@ struct HostsWanted {
   /// They are an actor program's, which starts their agents, and may lend the run its spares.
   bool are_borrowed = false;
   DeepCheck deep_check;
-
-  /// Whether the agents are started in the SLURM job that this process belongs to.
-  bool uses_allocation() const;
 };
 
-/// `invalid` for what can never work, in words of the command line.
-Result<void> check_hosts(const HostsWanted& wanted);
-
-/// Returns the address at which these machines can reach this one.
-Result<net::Address> listen_address(const HostsWanted& wanted);
-
-/// What the run of this name asks of SLURM for these machines.
-SlurmRequest slurm_request(const HostsWanted& wanted, const std::string& run);
-
-/// Returns one command for each machine that is reached by ssh, or one for all nodes of a SLURM
-/// job. The agents read `owner`, "ADDRESS SECRET", from their input, which no other user sees.
-/// `programs` is the folder of `teson` on every machine. SLURM is not to allocate `excluded`.
-std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
-                                         const std::string& run, const std::string& owner,
-                                         const std::filesystem::path& programs,
-                                         const std::set<std::string>& excluded = {});
+/// What happens to an actor program's new procs for a lost host while there is no spare.
+struct SparePolicy {
+  double timeout_s = 60;  ///< how long they wait for one
+  bool may_share = true;  ///< whether they then start on the other hosts of their mesh
+  std::string advice = "add --spares";  ///< how the user gets more spares
+};
 
 }  // namespace teson::cluster

@@ -20,7 +20,7 @@
 #include "teson/base/thread.h"
 #include "teson/data/installed_python.h"
 #include "teson/hosts/installed_torch.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/programs.h"
 
 namespace teson::cluster {
@@ -30,13 +30,6 @@ namespace {
 constexpr Duration listing_max = std::chrono::minutes(1);
 // Torch may be on a shared file system.
 constexpr Duration import_max = std::chrono::minutes(10);
-
-std::optional<std::filesystem::path> listing_file() {
-  std::error_code code;
-  if (variable("JOB_COMPLETION_INDEX") != "0" || !std::filesystem::is_directory(pod_folder, code))
-    return std::nullopt;
-  return std::filesystem::path(pod_folder) / "gpus";
-}
 
 bool is_locked(const std::filesystem::path& device) {
   return ::access(device.c_str(), R_OK | W_OK) != 0 && errno == EACCES;
@@ -91,7 +84,7 @@ Result<std::string> describe_gpus(const std::string& python) {
 
 std::string list_gpus() {
   if (has_gpu_driver()) return ask_worker({"devices"}).value_or("");
-  const auto file = listing_file();
+  const auto file = own_launcher().gpu_listing();
   for (const Instant end = now() + listing_max; file && now() < end;
        sleep_for(std::chrono::milliseconds(100))) {
     if (const auto listing = read_file(*file)) return *listing;
@@ -99,8 +92,8 @@ std::string list_gpus() {
   return "";
 }
 
-void publish_pod_gpus() {
-  const auto file = listing_file();
+void publish_gpus() {
+  const auto file = own_launcher().gpu_listing();
   if (!file || file_exists(*file)) return;
   (void)write_file_atomic(*file, ask_worker({"devices"}, listing_max).value_or(""));
 }

@@ -25,7 +25,7 @@ Result<std::string> describe_gpus(const std::string& python);
 std::string list_gpus();
 /// In a run's first pod, the controller's container has no GPUs, but checks the job against their
 /// memory. So the agent leaves it that list, and list_gpus waits for it. Elsewhere it does nothing.
-void publish_pod_gpus();
+void publish_gpus();
 
 /// The number of GPUs in what `teson-worker devices` prints.
 int count_gpus(const std::string& devices);

@@ -14,7 +14,7 @@
 #include "teson/base/json.h"
 #include "teson/base/parse_number.h"
 #include "teson/console/output.h"
-#include "teson/hosts/hosts_wanted.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/net/own_host.h"
 #include "teson/torchrun/options.h"
 

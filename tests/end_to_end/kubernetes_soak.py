@@ -89,10 +89,6 @@ def the_first_pod_is_replaced_when_its_node_is_lost(case):
     with Kubernetes(3, case.folder, image=built_image()) as cluster:
         run = cluster.train(case, "first", "--nodes", "2", sets=["train.steps=1000000", "checkpoint.every=10"])
         run.wait_step(25, 90)
-        # The Role of a manifest that release 8c7a1da printed. The test above has today's.
-        rules = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]},
-                 {"apiGroups": [""], "resources": ["pods/status"], "verbs": ["get", "patch"]}]
-        cluster.kubectl("patch", "role", "first", "--type=merge", "--patch=" + json.dumps({"rules": rules}))
         cluster.kill(cluster.pods("first", 0)[-1]["spec"]["nodeName"])
         wait_until(lambda: events(run, "resumed"), 240, cluster.logs)
         assert ": it is replaced" in cluster.logs(), cluster.logs()

@@ -36,7 +36,6 @@ from .shape import Extent, Point, Region
 _EXIT_SECONDS, _ABORT_SECONDS = 5.0, 0.5
 # An actor that takes longer than this to stop gets a warning, since its work is about to be lost.
 _QUIET_SECONDS = 4.0
-_HEARTBEAT_SECONDS = 2.0
 
 _starting, _ending = threading.Lock(), threading.RLock()
 _is_started = _is_ending = False
@@ -161,7 +160,7 @@ def _start() -> None:
             native.init(hosting.handle, hosting.destroy, _failed)
             _take_folder(
                 path if os.path.isfile(path) else "python",
-                options.get("heartbeat", _HEARTBEAT_SECONDS),
+                (native.control("default_options") | options)["heartbeat"],
             )
             _join()
             _host(Controller, services.CONTROLLER, options)

@@ -113,7 +113,7 @@ class Allocation:
             "spares": self.spec.spares,
             "names": self._launcher.other_hosts(),
             "is_local": is_local,
-            "has_slurm_nodes": self._launcher.has_slurm_nodes,
+            "scheduler": self._launcher.scheduler,
             "variables": variables.changes(self.folder.inherited_digests, wanted, not is_local),
             "python": sys.executable,
         }

@@ -11,7 +11,7 @@ class Launcher(abc.ABC):
     """Keeps all that it knows in the folder, so that any later process can take over."""
 
     is_local = False  # whether the agents run on this machine
-    has_slurm_nodes = False
+    scheduler = ""  # its Launcher in teson/hosts/launchers, if that can drain the hosts
 
     def __init__(self, folder: Folder) -> None:
         self.folder = folder

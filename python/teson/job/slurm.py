@@ -44,7 +44,7 @@ _KILLED, _GAVE_UP = "137", "3"  # exit statuses of an agent
 class Slurm(Launcher):
     """Finds its job by name, which is known before sbatch answers, and is never used again."""
 
-    has_slurm_nodes = True
+    scheduler = "SLURM"
 
     @property
     def _name(self) -> str:

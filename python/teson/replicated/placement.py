@@ -26,6 +26,7 @@ from teson.actor import (
     concurrent_endpoint,
     context,
     endpoint,
+    native,
     process,
     services,
     this_proc,
@@ -45,7 +46,6 @@ from .weights.grouping import is_encrypted
 
 _LOOK_SECONDS = 1.0  # between two looks at the job's size, or for a spare
 _SESSION_SECONDS = 0.1  # between two looks for the job's next controller
-_SPARE_SECONDS = 60.0  # the default of --spare-timeout
 
 T = TypeVar("T")
 
@@ -107,7 +107,7 @@ class Placement(Actor):
         self._link_port = 0
         self._job_address = ""  # of its present controller
         self._tasks: set[asyncio.Task[None]] = set()
-        self._spare_seconds = _SPARE_SECONDS
+        self._spare_seconds = native.control("default_options")["spare_timeout"]
         self._failure: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._told: set[str] = set()  # the warnings since the job last got a host
 
@@ -139,7 +139,7 @@ class Placement(Actor):
             variables = {"NCCL_SOCKET_IFNAME": "^lo,docker"} if may_broadcast else {}
             return options, self._share, False, variables
         given = await controller().options_of.call_one(hosts)
-        self._spare_seconds = given.get("spare_timeout", _SPARE_SECONDS)
+        self._spare_seconds = given.get("spare_timeout", self._spare_seconds)
         options += layout.cluster_options(settings, address, given)
         return options, None, bool(given.get("container")), {}
 

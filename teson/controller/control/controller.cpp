@@ -11,6 +11,7 @@
 #include "teson/base/random.h"
 #include "teson/controller/control/choose_workers.h"
 #include "teson/controller/storage/resume.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/job/python_batches.h"
 
 namespace teson::cluster {
@@ -235,7 +236,8 @@ Result<void> Controller::start_workers() {
   if (workers_.hosts()) {
     auto joined = workers_.hosts()->joined(parts_.resizer.first_nodes());
     // No node joins a SLURM job later. Elsewhere, a lost one may be restarted.
-    if (!joined && run_.hosts.is_takeover && (slurm_nodes() > 0 || now() > run_.began + 10min)) {
+    if (!joined && run_.hosts.is_takeover &&
+        (own_launcher().nodes() > 0 || now() > run_.began + 10min)) {
       const HostCensus census = parts_.cordon.census();
       if (!census.may_grow && census.admitted < parts_.resizer.first_nodes())
         return fail(ErrorKind::failed,

@@ -16,7 +16,7 @@
 #include "teson/hosts/health/deep_check_coordinator.h"
 #include "teson/hosts/health/fabric_check.h"
 #include "teson/hosts/installed_torch.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/hosts/local_gpus.h"
 #include "teson/hosts/programs.h"
 #include "teson/hosts/worker_program.h"
@@ -40,9 +40,9 @@ std::string admission_python(const HostsWanted& wanted, const job::Config& confi
 
 // 0: others may come at any time.
 int expected_hosts(const HostsWanted& wanted) {
-  const bool is_under_srun = wanted.has_local_agent && slurm_nodes() >= wanted.count;
-  return wanted.uses_allocation() || is_under_srun ? slurm_nodes()
-                                                   : static_cast<int>(wanted.names.size());
+  const int nodes = own_launcher().nodes();
+  const bool is_on_each_node = wanted.has_local_agent && nodes >= wanted.count;
+  return uses_allocation(wanted) || is_on_each_node ? nodes : static_cast<int>(wanted.names.size());
 }
 
 }  // namespace
@@ -81,12 +81,12 @@ std::function<void(const actor::Host&)> Hosts::open_checks(const job::RunFolder&
   };
   const int gpus =
       config.train.device == job::DeviceKind::cuda ? std::max(wanted_.gpus_per_node, 1) : 0;
-  watch_ = std::make_shared<HealthWatch>(
-      system_, folder.paths().dir.string(), gpus, admission_python(wanted_, config),
-      wanted_.from_here || slurm_nodes() > 0,
-      gpus > 0 && wanted_.count > 1 ? nccl_settings(address, wanted_.interface)
-                                    : std::vector<std::string>(),
-      std::move(watched));
+  watch_ = std::make_shared<HealthWatch>(system_, folder.paths().dir.string(), gpus,
+                                         admission_python(wanted_, config), scheduler_of(wanted_),
+                                         gpus > 0 && wanted_.count > 1
+                                             ? nccl_settings(address, wanted_.interface)
+                                             : std::vector<std::string>(),
+                                         std::move(watched));
   return [roster = roster_, watch = std::weak_ptr(watch_)](const actor::Host& host) {
     roster->add(host);
     if (const auto living = watch.lock()) living->add(host);
@@ -118,7 +118,7 @@ Result<std::unique_ptr<Hosts>> Hosts::open(actor::System& system, const HostsWan
   if (wanted.are_borrowed) return hosts;
   events.say(fmt::format(
       "waiting for {} at {}{}", counted(wanted.count, "machine"), hosts->address_.to_string(),
-      commands.empty() && std::getenv(pods_job_variable) == nullptr
+      commands.empty() && !own_launcher().keeps_processes()
           ? fmt::format(". Start on each: {} host --join {}", (program_folder() / "teson").string(),
                         folder.paths().dir.string())
           : ""));
@@ -150,8 +150,8 @@ HostCensus Hosts::census(const std::function<bool(const std::string&)>& is_unhea
 
 std::optional<actor::Host> Hosts::evaluation_host(bool needs_gpu) const {
   // In the controller's container, an evaluation that runs out of memory would kill it too.
-  if (const char* const pod = std::getenv(pod_variable)) {
-    if (auto own = roster_->find(pod)) return own;
+  if (own_launcher().keeps_processes()) {
+    if (auto own = roster_->find(own_launcher().node_name())) return own;
     return needs_gpu ? roster_->newest() : std::nullopt;
   }
   if (wanted_.container) return roster_->newest();

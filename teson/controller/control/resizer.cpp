@@ -112,7 +112,7 @@ Scaling::Fleet Resizer::fleet() const {
       unusable.erase(groups_.host(group, shard));
   }
   return {.hosts = run_.workers.host_names(),
-          .is_slurm_job =
+          .is_allocation =
               run_.hosts.from_here || (is_scheduled && run_.renewal() != Scheduler::Renewal::grow),
           .unusable = std::move(unusable),
           .elastic_nodes_min = run_.has_elastic_group() ? run_.hosts.count_min : 0,

@@ -112,7 +112,7 @@ Result<void> Scaling::scale(int replicas, const Fleet& fleet) {
   Scaling scaled = *this;
   scaled.replicas_ = replicas;
   if (const int fit = scaled.replicas_on(fleet);
-      fleet.is_slurm_job && replicas > replicas_ && fit < replicas) {
+      fleet.is_allocation && replicas > replicas_ && fit < replicas) {
     return fail(ErrorKind::invalid,
                 "the job's nodes have room for {} replicas, and SLURM cannot add nodes "
                 "to a running job. Run `teson host --join RUN` in another allocation "

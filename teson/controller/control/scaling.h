@@ -25,7 +25,7 @@ class Scaling {
   /// The hosts that workers may be started on.
   struct Fleet {
     std::vector<std::string> hosts;    ///< one name for each agent, drained ones too
-    bool is_slurm_job = false;         ///< so no more are going to come by themselves
+    bool is_allocation = false;        ///< so no more are going to come by themselves
     std::set<std::string> unusable{};  ///< unhealthy hosts that have no replica and get none
     int elastic_nodes_min = 0;         ///< if set, the only replica fits on so many hosts
     bool may_borrow = false;           ///< so a drain may wait for a host that is not there yet

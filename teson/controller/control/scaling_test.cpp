@@ -95,7 +95,7 @@ TEST_F(ScalingTest, a_kubernetes_node_stands_for_its_pods) {
 }
 
 TEST_F(ScalingTest, an_unhealthy_spare_is_no_room) {
-  const Scaling::Fleet fleet{.hosts = {"a", "b"}, .is_slurm_job = true, .unusable = {"b"}};
+  const Scaling::Fleet fleet{.hosts = {"a", "b"}, .is_allocation = true, .unusable = {"b"}};
   EXPECT_THAT(refusal(make(1, 1).drain("a", fleet)), HasSubstr("room for no replica"));
   EXPECT_THAT(refusal(make(1, 1).scale(2, fleet)), HasSubstr("room for 1 replica"));
 }
@@ -120,7 +120,7 @@ TEST_F(ScalingTest, refuses_what_cannot_be_done) {
   Scaling scaling = make(3, 3);
   EXPECT_THAT(refusal(scaling.scale(0, fleet_)), HasSubstr("cluster.min_replicas = 1"));
   EXPECT_THAT(refusal(scaling.scale(9, fleet_)), HasSubstr("at most 8 replicas"));
-  EXPECT_THAT(refusal(scaling.scale(4, {fleet_.hosts, /*is_slurm_job=*/true})),
+  EXPECT_THAT(refusal(scaling.scale(4, {fleet_.hosts, /*is_allocation=*/true})),
               HasSubstr("room for 3 replicas, and SLURM cannot add nodes"));
   EXPECT_THAT(refusal(scaling.drain("d", fleet_)), HasSubstr("its hosts: a, b, c"));
   EXPECT_THAT(refusal(scaling.undrain("a")), HasSubstr("not drained"));

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -10,7 +11,7 @@
 #include "teson/controller/telemetry/profile_collector.h"
 #include "teson/controller/telemetry/run_monitor.h"
 #include "teson/hosts/hosts_wanted.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/hosts/launchers/launcher.h"
 #include "teson/job/config.h"
 
 namespace teson::cluster {
@@ -19,8 +20,8 @@ struct SessionOptions {
   std::vector<std::string> faults;  ///< as after --inject
   bool start_anew = false;          ///< move what an earlier run left aside, and begin from nothing
   HostsWanted hosts;
-  /// On Kubernetes, with so many nodes and spares as `hosts` has.
-  std::optional<PodsWanted> pods;
+  /// The cluster of --on, which shares no folder with this machine. Null without that option.
+  std::shared_ptr<const Launcher> on;
   bool dry_run = false;         ///< only print what would be submitted or started
   bool keeps_replicas = false;  ///< the command line has set cluster.replicas
   /// From the call on; then the run ends at the next step boundary, with a checkpoint.

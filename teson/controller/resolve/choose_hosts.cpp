@@ -9,7 +9,7 @@
 #include "teson/controller/control/scaling.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/controller/resolve/internal/steps.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/job/model_kind.h"
 #include "teson/net/address.h"
 
@@ -23,7 +23,7 @@ Result<void> use_gpus(Draft& draft) {
   HostsWanted& hosts = draft.hosts;
   const bool is_asked = hosts.gpus_per_node > 0;
   const int gpus = is_asked              ? hosts.gpus_per_node
-                   : hosts.names.empty() ? slurm_gpus(hosts.count > 0)
+                   : hosts.names.empty() ? own_launcher().allocated_gpus(hosts.count > 0)
                                          : 0;
   const bool is_open = config.train.device == job::DeviceKind::automatic;
   if (gpus == 0 || (!is_asked && is_open && !job::supports(config, job::Feature::default_gpus)))
@@ -55,19 +55,15 @@ Result<void> use_gpus(Draft& draft) {
 
 }  // namespace
 
-bool is_for_slurm(const HostsWanted& hosts) {
-  return hosts.count > 0 && hosts.names.empty() && hosts.listen.empty() && !hosts.from_here &&
-         slurm_nodes() == 0 && can_submit_to_slurm();
-}
-
 Result<void> choose_hosts(Draft& draft) {
   job::Config& config = draft.config;
   HostsWanted& hosts = draft.hosts = draft.options.hosts;
   hosts.start_anew |= draft.options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
-  if (hosts.count == 0 && slurm_nodes() > (hosts.container ? 0 : 1))
-    hosts.count = !recovery_policy(config).owns_ranks ? config.cluster.workers() : slurm_nodes();
+  if (hosts.count == 0 && own_launcher().nodes() > (hosts.container ? 0 : 1))
+    hosts.count =
+        !recovery_policy(config).owns_ranks ? config.cluster.workers() : own_launcher().nodes();
   if (hosts.count == 0 &&
       (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
     return fail(ErrorKind::invalid,
@@ -83,7 +79,7 @@ Result<void> choose_hosts(Draft& draft) {
   }
   TESON_TRY_VOID(check_hosts(hosts));
   TESON_TRY_VOID(use_gpus(draft));
-  if (!hosts.slurm_options.empty() && !hosts.from_here && !is_for_slurm(hosts)) {
+  if (!hosts.batch_options.empty() && !hosts.from_here && !submits_to(hosts)) {
     return fail(ErrorKind::invalid,
                 "--sbatch: this command submits no SLURM job; that takes --nodes, on a host that "
                 "has sbatch and is outside an allocation");

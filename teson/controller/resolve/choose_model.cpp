@@ -9,6 +9,7 @@
 #include "teson/controller/resolve/hub.h"
 #include "teson/controller/resolve/internal/steps.h"
 #include "teson/controller/storage/resume.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/hosts/programs.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/train_version.h"
@@ -182,8 +183,7 @@ Result<void> find_base_weights(Draft& draft) {
   if (draft.record) return {};
   const bool is_for_workers = !stays && !job::is_built_in(config);
   // A host that only submits the job may not see it.
-  if (is_for_workers && is_for_slurm(draft.hosts) && !file_exists(draft.pretrained.model))
-    return {};
+  if (is_for_workers && submits_to(draft.hosts) && !file_exists(draft.pretrained.model)) return {};
   TESON_TRY(draft.base_model, weights::ModelSource::open_base(draft.pretrained.model));
   // A run's steps leave no NaN, and each worker verifies the part that it reads.
   if (is_for_workers || draft.base_model->writer() != nullptr) return {};

@@ -11,6 +11,7 @@
 #include "teson/data/job_data.h"
 #include "teson/data/prepared_files.h"
 #include "teson/data/text_reader.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/job/model_kind.h"
 #include "teson/weights/base_weights.h"
 #include "teson/weights/transformers_model.h"
@@ -62,7 +63,7 @@ Result<void> take_named_tokenizer(Draft& draft, std::size_t& base_tokens) {
   Pretrained& found = draft.pretrained;
   TESON_TRY(fs::path path, tokenizer_reference(config).locate(config.model.python, draft.stop));
   // A host that only submits the job may lack the file.
-  if (is_for_slurm(draft.hosts) && !file_exists(path)) return {};
+  if (submits_to(draft.hosts) && !file_exists(path)) return {};
   if (std::error_code code; fs::is_directory(path, code)) path /= data::tokenizer_file;
   if (!draft.record) {
     TESON_TRY(const auto own, path.filename() == data::tokenizer_file

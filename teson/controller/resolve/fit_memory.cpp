@@ -10,8 +10,7 @@
 #include "teson/base/pages.h"
 #include "teson/console/output.h"
 #include "teson/controller/resolve/internal/steps.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/local_gpus.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/resources.h"
@@ -77,7 +76,7 @@ GpuCheck gpu_check(const job::Config& config, const HostsWanted& hosts, const st
                    bool is_resumed) {
   // Outside an allocation, other hosts may have more GPUs than this one.
   const bool trains_here =
-      hosts.count == 0 || slurm_nodes() > 0 || std::getenv(pods_job_variable) != nullptr;
+      hosts.count == 0 || own_launcher().nodes() > 0 || own_launcher().keeps_processes();
   const int nodes = std::max(hosts.count, 1);
   const int per_node = trains_here ? ceil_div(config.cluster.workers(), nodes) : 1;
   return {.capacity = hosts.from_here ? std::nullopt : gpu_bytes_per_worker(gpus, per_node),

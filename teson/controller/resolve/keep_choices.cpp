@@ -3,7 +3,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/controller/resolve/internal/steps.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/programs.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/recompute.h"
@@ -47,9 +47,9 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
 
 Result<void> keep_choices(job::Config& config, const std::optional<job::Config>& before) {
   auto& train = config.train;
-  const int pod_gpus = parse_number<int>(variable(pod_gpus_variable)).value_or(0);
-  train.device = presumed_device(
-      config, !recovery_policy(config).owns_ranks ? std::nullopt : before, pod_gpus > 0);
+  train.device =
+      presumed_device(config, !recovery_policy(config).owns_ranks ? std::nullopt : before,
+                      own_launcher().has_requested_gpus());
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
   if (before && before->train.device == job::DeviceKind::cuda && !train.fused_kernels &&
       !job::is_script(config))

@@ -19,7 +19,7 @@
 #include "teson/controller/takeover/succession.h"
 #include "teson/controller/telemetry/run_console.h"
 #include "teson/hosts/installed_torch.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/limits.h"
 #include "teson/hosts/worker_program.h"
 #include "teson/job/inject.h"
@@ -87,14 +87,14 @@ Result<void> place_job(Draft& draft) {
   const SessionOptions& options = draft.options;
   presume_steps(config, draft.before);
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
-  if (!options.pods) {
+  if (!options.on) {
     TESON_TRY_VOID(choose_hosts(draft));
   } else if (const int gpus = options.hosts.gpus_per_node; gpus > 0) {
     TESON_TRY(config, assign_gpus(config, {std::max(options.hosts.count, 1), gpus,
                                            options.keeps_replicas}));
   }
   TESON_TRY_VOID(job::check_faults(faults, config));
-  if (options.pods) return {};  // the first of them checks the rest
+  if (options.on) return {};  // the first of them checks the rest
   TESON_TRY_VOID(check_min_nodes(draft));
   // The length of train.epochs is only known later.
   if (options.profile && !config.train.epochs)
@@ -173,8 +173,7 @@ Result<void> open_folder(Draft& draft) {
     auto folder = job::RunFolder::open(draft.config.run.dir, draft.config, draft.folder_options);
     if (folder) {
       draft.folder = std::make_unique<job::RunFolder>(std::move(*folder));
-    } else if (folder.error().kind != ErrorKind::overloaded ||
-               std::getenv(pods_job_variable) == nullptr) {
+    } else if (folder.error().kind != ErrorKind::overloaded || !own_launcher().keeps_processes()) {
       return fail(folder.error());
     } else if (draft.stop.stop_requested()) {
       return fail(ErrorKind::aborted, "asked to stop");
@@ -290,7 +289,7 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
     draft.base_model_error = found.error();
   }
   // Only the first pod sees whether its run has begun.
-  if (!request.options.pods) TESON_TRY_VOID(keep_choices(config, draft.before));
+  if (!request.options.on) TESON_TRY_VOID(keep_choices(config, draft.before));
   if (steps.launches && purpose != Purpose::dry_run) TESON_TRY_VOID(choose_start(draft));
   // A dry run has not read the shape of a base model.
   if (steps.checks_ahead && (steps.needs != Needs::nothing || config.train.init_from.empty()))

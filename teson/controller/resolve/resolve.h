@@ -72,7 +72,4 @@ struct ResolvedJob {
 Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
                                                        const JobRequest& request);
 
-/// Whether the run is to be submitted with sbatch: no hosts are named, and this is in no job.
-bool is_for_slurm(const HostsWanted& hosts);
-
 }  // namespace teson::cluster

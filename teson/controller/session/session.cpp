@@ -26,8 +26,7 @@
 #include "teson/controller/takeover/succession.h"
 #include "teson/controller/telemetry/run_journal.h"
 #include "teson/hosts/event_queue.h"
-#include "teson/hosts/launchers/scheduler.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/launchers/host_launch.h"
 #include "teson/hosts/script_files.h"
 #include "teson/job/inject.h"
 #include "teson/job/run_folder.h"
@@ -88,10 +87,8 @@ Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, R
   // Only agents that this session has not started outlive it.
   if (lease || hosts.listen.empty() || !hosts.names.empty() || hosts.from_here) return {};
   if (hosts.are_borrowed) return {};  // a successor would have no program to serve
-  if (may_leave_allocation_idle(hosts.count))
-    journal.warning(
-        "scontrol does not run here, so with --no-kill, the SLURM job would outlast "
-        "the run if its batch host failed. Mount SLURM's commands, or leave out --no-kill");
+  if (const std::string warning = own_launcher().release_warning(hosts.count); !warning.empty())
+    journal.warning(warning);
   const std::string command = successor_command(job.config, options, hosts.count);
   TESON_TRY(const auto file,
             Lease::create(job.folder->paths(), command, hosts.replaces_first_node));
@@ -108,8 +105,8 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
                          std::optional<RunMonitor>& monitor) {
   const std::stop_token stop = target.preparation.get_token();
   if (options.dry_run) return print_dry_run(given, options, stop);
-  if (is_for_slurm(options.hosts)) {
-    TESON_TRY(const auto status, train_by_slurm(given, options, stop));
+  if (const Launcher* launcher = submits_to(options.hosts)) {
+    TESON_TRY(const auto status, train_as_batch_job(*launcher, given, options, stop));
     if (status) return *status;
   }
   if (options.hosts.is_takeover) TESON_TRY_VOID(fence_predecessor(given));
@@ -142,8 +139,8 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   job::RunEnd end;
   bool time_is_over = false;
   {
-    const auto scheduler = hosts.from_here ? salloc_scheduler(hosts.job_mark, hosts.slurm_options)
-                                           : current_scheduler(folder.paths());
+    const auto scheduler = hosts.from_here ? batch_launcher()->job_of_agents(hosts)
+                                           : own_launcher().own_job(folder.paths());
     Controller controller(config, folder, faults, hosts, *journal, target.queue,
                           {.scheduler = scheduler.get(),
                            .open_supervisor = options.open_supervisor,
@@ -162,7 +159,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   target.lease.reset();
   // Agents that this session did not start have ended with it, and would not come back.
   const bool can_repeat =
-      hosts.count == 0 || !hosts.names.empty() || hosts.from_here || hosts.uses_allocation();
+      hosts.count == 0 || !hosts.names.empty() || hosts.from_here || uses_allocation(hosts);
   if (const std::size_t advice = end.reason.find(job::fused_kernels_advice);
       advice != std::string::npos && can_repeat && !given.train.fused_kernels &&
       !job::has_begun(folder.paths())) {
@@ -190,7 +187,8 @@ Result<ExitStatus> train_through_requeues(job::Config config, SessionOptions opt
       return ended;
     target.queue.clear();  // what is left there refers to the last controller
     if (sequel == Sequel::unfused) config.train.fused_kernels = false;
-    if (sequel == Sequel::requeue) console::tell("teson: asking SLURM for a new allocation\n");
+    if (sequel == Sequel::requeue)
+      console::tell("teson: asking {} for a new allocation\n", batch_launcher()->name());
     // Until the run has begun, the nodes may still offer an earlier one.
     const bool was_anew = std::exchange(options.start_anew, false) || options.hosts.start_anew;
     options.hosts.start_anew = was_anew && !job::has_begun({job::run_dir(config)});
@@ -205,7 +203,7 @@ std::uintmax_t bytes_of(const std::filesystem::path& file) {
 
 // A job whose time runs out before its first step would do the same after every requeue.
 Result<void> refuse_short_time_limit(const job::RunPaths& paths) {
-  const auto scheduler = current_scheduler(paths);
+  const auto scheduler = own_launcher().own_job(paths);
   if (!scheduler || scheduler->renewal() != Scheduler::Renewal::requeue) return {};
   if (!scheduler->is_at_time_limit()) return {};
   return fail(
@@ -221,7 +219,7 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
   SessionOptions options = given;
   const auto claimed = take_variable(lease_variable);
   TESON_TRY(const auto tls, net::Tls::from_environment());
-  if (tls && options.pods && !options.hosts.encrypt) {
+  if (tls && options.on && !options.hosts.encrypt) {
     return fail(
         ErrorKind::invalid,
         "pods do not get the files of TESON_TLS_*; give --encrypt, for TLS with the run's secret");
@@ -247,12 +245,13 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
     options.hosts.has_local_agent = true;  // in the place of the one that this process was
   }
   const auto recorded_bytes = bytes_of(paths.metrics());
-  auto ended = options.pods ? train_by_kubernetes(config, options, target.preparation.get_token())
-                            : train_through_requeues(config, options, target);
+  auto ended = options.on ? train_in_cluster(config, options, target.preparation.get_token())
+                          : train_through_requeues(config, options, target);
   // A signal before the workers run.
   if (!ended && ended.error().kind == ErrorKind::aborted) ended = ExitStatus::interrupted;
   if (target.has_lost_host)
-    release_orphaned_allocation(ended != ExitStatus::done && !target.preparation.stop_requested());
+    own_launcher().release_orphaned_job(ended != ExitStatus::done &&
+                                        !target.preparation.stop_requested());
   const auto bytes = bytes_of(paths.metrics());
   if (ended == ExitStatus::interrupted && target.preparation.stop_requested() &&
       (bytes == recorded_bytes || bytes == 0))

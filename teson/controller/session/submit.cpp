@@ -8,7 +8,6 @@
 #include <fmt/format.h>
 
 #include "teson/base/append.h"
-#include "teson/base/contains.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/console/output.h"
@@ -18,8 +17,8 @@
 #include "teson/controller/session/session_end.h"
 #include "teson/controller/session/unseen_data.h"
 #include "teson/controller/storage/resume.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
+#include "teson/hosts/launchers/host_launch.h"
+#include "teson/hosts/script_files.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/summary.h"
@@ -28,31 +27,17 @@ namespace teson::cluster {
 
 using namespace std::chrono_literals;
 
-void complete_pods(PodsWanted& pods, const std::vector<std::string>& variables,
-                   std::uint64_t digest, bool is_printed) {
-  for (const auto& [name, value] : named_variables(variables)) {
-    const bool may_be_secret = contains(variables, name);
-    if (!may_be_secret) digest = hash64(name + value, digest);
-    pods.variables[name] = value;
-    if (!may_be_secret || !is_printed) continue;
-    pods.variables[name].reset();
-    console::tell_message(fmt::format(
-        "the value of {0} is not printed; add env.{0} to the Secret, or use --secret", name));
-  }
-  pods.digest = fmt::format("{:016x}", digest);
-}
-
 namespace {
 
-BatchJob batch_job_of(const HostsWanted& hosts, const job::Config& config,
-                      const SessionOptions& options) {
-  const job::RunPaths paths{config.run.dir};
-  SlurmRequest request = slurm_request(hosts, config.run.name);
-  if (!options.start_anew && hosts.health == HealthMode::act)
-    request.excluded = BadHosts(paths).names();
-  request.grace = expected_grace(config);
-  request.words = words_for_job(options, config);
-  return batch_job(paths, request);
+Submission batch_submission(const ResolvedJob& resolved, const SessionOptions& options) {
+  const job::Config& config = resolved.config;
+  Submission submission{.hosts = resolved.hosts,
+                        .config = config,
+                        .words = words_for_job(options, config),
+                        .grace = expected_grace(config)};
+  if (!options.start_anew && resolved.hosts.health == HealthMode::act)
+    submission.excluded = BadHosts({config.run.dir}).names();
+  return submission;
 }
 
 // A login node need not mount what the compute nodes do.
@@ -70,51 +55,50 @@ Result<void> prepare_ahead(const job::Config& config, const Pretrained& pretrain
   return {};
 }
 
-// What the pods are to run, as opposed to where.
-PodsWanted with_workload(const job::Config& given, const SessionOptions& options) {
-  PodsWanted pods = *options.pods;
+// What is to run, as opposed to where. That suffices to find the run's job.
+Submission workload(const job::Config& given, const SessionOptions& options) {
   const auto code = script_files(given);
   if (!code) console::tell_message(code.error().message);
-  pods.code = code.value_or(ScriptFiles());
   std::uint64_t digest = hash64(given.run.dir, hash64(given.checkpoint.dir));
   // Defaults are left out, so that a release with further keys can attach.
   for (const job::ConfigKey& key : job::config_keys()) {
     if (key.scope == job::KeyScope::identity && key.read(given) != key.read({}))
       digest = hash64(key.name + job::toml_value(key.read(given)), digest);
   }
-  for (const auto& [path, text] : pods.code)
+  Submission submission{
+      .hosts = options.hosts, .config = given, .code = code.value_or(ScriptFiles())};
+  for (const auto& [path, text] : submission.code)
     digest = hash64(path + text, digest);
-  complete_pods(pods, options.hosts.variables, digest, options.dry_run);
-  return pods;
+  submission.digest = digest;
+  return submission;
 }
 
-Result<KubernetesObjects> checked_objects(const job::Config& given, const SessionOptions& options,
-                                          PodsWanted pods, const std::stop_token& stop) {
+Result<void> complete_workload(Submission& submission, const SessionOptions& options,
+                               const std::stop_token& stop) {
   using enum job::DeviceKind;
-  TESON_TRY(const auto resolved, resolve_job(given, {Purpose::dry_run, options, stop}));
-  const job::Config& config = resolved->config;
-  if (job::is_script(config) && pods.claim.empty())
-    console::tell_message(
-        "without --claim, what the script saves in its working directory is lost with the pods");
-  pods.gpus_per_node = options.hosts.gpus_per_node;
-  if (gpus_of(pods) == 0 && config.train.device == cuda) {
+  TESON_TRY(const auto resolved, resolve_job(submission.config, {Purpose::dry_run, options, stop}));
+  const job::Config& config = submission.config = resolved->config;
+  const int gpus = options.on->gpus_per_node(options.hosts);
+  if (gpus == 0 && config.train.device == cuda) {
     console::tell(
         "teson: train.device is \"cuda\", but the pods request no GPUs (--gpus-per-node)\n");
   }
-  // The first pod settles "auto"; the grace period is that of a new run.
+  // The job itself settles "auto"; the grace period is that of a new run.
   job::Config presumed = config;
-  const bool takes_gpus = gpus_of(pods) > 0 && job::supports(config, job::Feature::default_gpus);
+  const bool takes_gpus = gpus > 0 && job::supports(config, job::Feature::default_gpus);
   if (config.train.device == automatic) presumed.train.device = takes_gpus ? cuda : cpu;
-  pods.grace = expected_grace(presumed);
-  pods.nodes = options.hosts.count;
-  pods.spares = options.hosts.spares;
-  pods.encrypt = options.hosts.encrypt;
-  pods.words = words_for_job(options, config);
+  submission.grace = expected_grace(presumed);
+  submission.words = words_for_job(options, config);
   if (options.rewind) {
     const auto step = options.rewind->step;
-    append(pods.words, {"--rewind", step ? std::to_string(*step) : "latest"});
+    append(submission.words, {"--rewind", step ? std::to_string(*step) : "latest"});
   }
-  return kubernetes_objects(config, pods);
+  return {};
+}
+
+std::string attach_advice(const SubmittedJob& job) {
+  return fmt::format("{}. Ctrl-C leaves it alone; the same command shows it again, {} ends it",
+                     job.title(), job.cancel_command());
 }
 
 }  // namespace
@@ -124,10 +108,9 @@ Result<ExitStatus> print_dry_run(const job::Config& given, const SessionOptions&
   TESON_TRY(const auto resolved, resolve_job(given, {Purpose::dry_run, options, stop}));
   const job::Config& config = resolved->config;
   const HostsWanted& hosts = resolved->hosts;
-  if (is_for_slurm(hosts)) {
-    const BatchJob job = batch_job_of(hosts, config, options);
-    TESON_TRY_VOID(check_batch_job(job));
-    fmt::print("{} <<'END'\n{}END\n", shell_command(job.command), job.script);
+  if (const Launcher* launcher = submits_to(hosts)) {
+    TESON_TRY(const auto text, launcher->describe(batch_submission(*resolved, options)));
+    fmt::print("{}", text);
     return ExitStatus::done;
   }
   fmt::print("# {} replicas of {} workers on {}\n", config.cluster.replicas,
@@ -142,16 +125,17 @@ Result<ExitStatus> print_dry_run(const job::Config& given, const SessionOptions&
   return ExitStatus::done;
 }
 
-Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
-                                                 const SessionOptions& options,
-                                                 const std::stop_token& stop) {
+Result<std::optional<ExitStatus>> train_as_batch_job(const Launcher& launcher,
+                                                     const job::Config& given,
+                                                     const SessionOptions& options,
+                                                     const std::stop_token& stop) {
   const job::RunPaths paths{std::filesystem::absolute(job::run_dir(given))};
-  TESON_TRY(auto job, SlurmJob::find(paths));
+  Submission sought{.hosts = options.hosts, .config = given};
+  sought.config.run.dir = paths.dir;
+  TESON_TRY(auto job, launcher.find(sought));
   if (job && options.start_anew) {
-    return fail(ErrorKind::invalid,
-                "--start-anew: SLURM job {} of this run goes on; end "
-                "it first ({})",
-                job->id(), job->cancel_command());
+    return fail(ErrorKind::invalid, "--start-anew: {} of this run goes on; end it first ({})",
+                job->title(), job->cancel_command());
   }
   TESON_TRY(const auto resolved,
             resolve_job(given, {job ? Purpose::attach : Purpose::submit, options, stop}));
@@ -164,21 +148,17 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
       TESON_TRY_VOID(checkpoint_store(config).probe());
       if (resolved->mirror) TESON_TRY_VOID(resolved->mirror->start());
       if (finished_before(config, folder)) return std::nullopt;
-      TESON_TRY_VOID(check_batch_job(batch_job_of(resolved->hosts, config, options)));
+      TESON_TRY_VOID(launcher.describe(batch_submission(*resolved, options)));
       if (job::has_corpus(config))
         TESON_TRY_VOID(prepare_ahead(config, resolved->pretrained, stop));
     }
     if (resolved->mirror) resolved->mirror->close();  // the job takes the lease
-    TESON_TRY(job, SlurmJob::submit(paths, batch_job_of(resolved->hosts, config, options)));
+    TESON_TRY(job, launcher.submit(batch_submission(*resolved, options)));
   }
-  console::tell(
-      "run:    '{}', SLURM job {}. Ctrl-C leaves it alone; the same command shows it "
-      "again, {} ends it\n",
-      paths.dir.string(), job->id(), job->cancel_command());
+  console::tell("run:    '{}', {}\n", paths.dir.string(), attach_advice(*job));
   if (const auto followed = job->follow(stop); !followed) return ExitStatus::interrupted;
   if (!file_exists(paths.summary())) {
-    return fail(ErrorKind::failed, "SLURM job {} ended before it trained; its output is above",
-                job->id());
+    return fail(ErrorKind::failed, "{} ended before it trained; its output is above", job->title());
   }
   TESON_TRY(const auto summary, job::read_summary(paths.summary()));
   const bool in_time = (options.time || is_at_step_limit(given, summary.steps)) &&
@@ -187,32 +167,29 @@ Result<std::optional<ExitStatus>> train_by_slurm(const job::Config& given,
                                                                               : ExitStatus::failed;
 }
 
-Result<ExitStatus> train_by_kubernetes(const job::Config& given, const SessionOptions& options,
-                                       const std::stop_token& stop) {
+Result<ExitStatus> train_in_cluster(const job::Config& given, const SessionOptions& options,
+                                    const std::stop_token& stop) {
   if (options.start_anew) {
     return fail(ErrorKind::invalid,
                 "--start-anew: each new life of the run's first pod would start anew; name another "
                 "folder instead (--run-dir)");
   }
-  const PodsWanted pods = with_workload(given, options);
+  Submission submission = workload(given, options);
   if (options.dry_run) {
-    TESON_TRY(const auto objects, checked_objects(given, options, pods, stop));
-    fmt::print("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
+    TESON_TRY_VOID(complete_workload(submission, options, stop));
+    TESON_TRY(const auto text, options.on->describe(submission));
+    fmt::print("{}", text);
     return ExitStatus::done;
   }
-  const std::string name = kubernetes_name(given.run.name);
-  TESON_TRY(const bool is_submitted, has_kubernetes_job(name, pods.digest));
-  if (is_submitted && options.rewind)
+  TESON_TRY(auto job, options.on->find(submission));
+  if (job && options.rewind)
     console::tell("teson: --rewind does not change a Job that is running; delete the Job first\n");
-  if (!is_submitted) {
-    TESON_TRY(const auto objects, checked_objects(given, options, pods, stop));
-    TESON_TRY_VOID(submit_kubernetes_job(name, objects));
+  if (!job) {
+    TESON_TRY_VOID(complete_workload(submission, options, stop));
+    TESON_TRY(job, options.on->submit(submission));
   }
-  console::tell(
-      "run:    Kubernetes Job '{}'. Ctrl-C leaves it alone; the same command shows it "
-      "again, kubectl delete job {} ends it\n",
-      name, name);
-  TESON_TRY_VOID(follow_kubernetes_job(name, stop));
+  console::tell("run:    {}\n", attach_advice(*job));
+  TESON_TRY_VOID(job->follow(stop));
   return ExitStatus::done;
 }
 

@@ -6,7 +6,7 @@
 #include <nlohmann/json.hpp>
 
 #include "teson/console/output.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/programs.h"
 
 namespace teson::cluster {
@@ -33,7 +33,7 @@ Result<void> RunMirror::open(bool anew) {
     helper_.emplace("").stop_with(stop_, std::chrono::seconds(5));
   }
   // The pod that this one takes the place of may live on for a while.
-  const bool waits = !variable(pods_job_variable).empty();
+  const bool waits = own_launcher().keeps_processes();
   const auto opened = ask("open_mirror", {{"folder", folder_}, {"anew", anew}, {"waits", waits}});
   return opened ? Result<void>() : fail(opened.error().in("checkpoint.dir"));
 }

@@ -9,30 +9,18 @@
 
 #include "teson/base/contains.h"
 #include "teson/base/file.h"
-#include "teson/base/parse_number.h"
 #include "teson/base/url.h"
 #include "teson/checkpoint/names.h"
-#include "teson/console/output.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/programs.h"
 #include "teson/hosts/worker_program.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/run_lock.h"
 #include "teson/net/own_host.h"
-#include "teson/net/socket.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
-
-constexpr Duration srun_answer_max = std::chrono::seconds(10);
-
-// SLURM itself takes five minutes by default to notice a lost node. A living srun logs this
-// connection as an error, so it is tried only after a loss.
-bool has_lost_srun() {
-  const auto srun = net::Address::parse(
-      fmt::format("tcp:{}:{}", variable("SLURM_SRUN_COMM_HOST"), variable("SLURM_SRUN_COMM_PORT")));
-  return srun && !net::connect(*srun, now() + srun_answer_max);
-}
 
 Result<void> replace_by_copy(const fs::path& file) {
   const fs::path copy = file.string() + ".copy";
@@ -72,7 +60,7 @@ Result<std::string> successor_address(const std::string& controller) {
 Result<void> become_controller(const job::RunPaths& paths, const fs::path& lease,
                                const std::string& address) {
   TESON_TRY(std::string command, read_file(lease));
-  if (has_lost_srun())
+  if (own_launcher().has_lost_console())
     command += fmt::format(" >>{} 2>&1", shell_word(fs::absolute(paths.logs() / "controller.log")));
   ::setenv(lease_variable, lease.c_str(), 1);
   ::execlp("sh", "sh", "-c", command.c_str(), "sh", address.c_str(), nullptr);
@@ -96,25 +84,6 @@ Result<void> fence_predecessor(const job::Config& config) {
                                paths.lighthouse_record(), paths.dir / "fingerprints.jsonl"})
     TESON_TRY_VOID(replace_by_copy(file));
   return {};
-}
-
-bool may_leave_allocation_idle(int nodes) {
-  return parse_number<int>(variable("SLURM_JOB_NUM_NODES")) > nodes &&
-         !ask_slurm({"scontrol", "--version"});
-}
-
-void release_orphaned_allocation(bool has_work_left) {
-  const std::string job = variable("SLURM_JOB_ID");
-  if (!has_lost_srun()) return;
-  const auto state = ask_slurm({"scontrol", "show", "job", job});
-  if (!state)
-    return console::tell_message("srun is gone, so end or requeue this SLURM job yourself: " +
-                                 state.error().message);
-  // A requeue would revive a job that its user has cancelled, and one of salloc has no batch host.
-  for (const char* const field : {"JobState=RUNNING", "BatchFlag=1"})
-    if (!contains(*state, field)) return;
-  if (!has_work_left || !ask_slurm({"scontrol", "requeue", job}))
-    (void)ask_slurm({"scancel", "--state=RUNNING", job});
 }
 
 }  // namespace teson::cluster

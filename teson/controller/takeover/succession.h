@@ -29,11 +29,4 @@ Result<void> become_controller(const job::RunPaths& paths, const std::filesystem
 /// are taken away.
 Result<void> fence_predecessor(const job::Config& config);
 
-/// SLURM does not end a job of --no-kill whose batch host is lost. If that has happened to this
-/// process's job, this ends it, or requeues it if the run `has_work_left`.
-void release_orphaned_allocation(bool has_work_left);
-/// Whether a SLURM job has more than `nodes`, and so is likely to have --no-kill, but this process
-/// could not release it.
-bool may_leave_allocation_idle(int nodes);
-
 }  // namespace teson::cluster

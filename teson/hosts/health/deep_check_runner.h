@@ -8,7 +8,7 @@
 #include "teson/actor/endpoints.h"
 #include "teson/actor/proc.h"
 #include "teson/base/thread.h"
-#include "teson/hosts/health/deep_check.h"
+#include "teson/hosts/deep_check.h"
 
 namespace teson::cluster {
 

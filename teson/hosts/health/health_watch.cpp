@@ -13,13 +13,12 @@
 
 #include "teson/base/clock.h"
 #include "teson/hosts/health/bandwidth_check.h"
-#include "teson/hosts/launchers/slurm/slurm.h"
 
 namespace teson::cluster {
 namespace {
 
 // scontrol's manual asks programs to call it as seldom as they can.
-constexpr Duration slurm_interval = std::chrono::seconds(30);
+constexpr Duration drain_interval = std::chrono::seconds(30);
 
 }  // namespace
 
@@ -77,7 +76,8 @@ class HealthWatch::Observer final : public HealthObserver {
 };
 
 HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, std::string python,
-                         bool asks_slurm, std::vector<std::string> nccl_settings, Events events)
+                         const Launcher* scheduler, std::vector<std::string> nccl_settings,
+                         Events events)
     : folder_(std::move(folder)),
       gpus_(gpus),
       python_(std::move(python)),
@@ -86,12 +86,13 @@ HealthWatch::HealthWatch(actor::System& system, std::string folder, int gpus, st
       observer_(system.host<HealthObserver>("health", std::make_unique<Observer>(known_))) {
   known_->events = std::move(events);
   if (gpus > 0) known_->bandwidth.emplace(known_->events.say);
-  if (asks_slurm) slurm_ = Thread("teson-slurm", [this] { ask_slurm(); });
+  if (scheduler != nullptr)
+    drain_watch_ = Thread("teson-drains", [this, scheduler] { watch_drains(*scheduler); });
 }
 
 HealthWatch::~HealthWatch() {
   queue_.post([this] { ending_ = true; });
-  if (slurm_.joinable()) slurm_.join();
+  if (drain_watch_.joinable()) drain_watch_.join();
   {
     const std::lock_guard lock(known_->mutex);
     known_->hosts.clear();
@@ -115,7 +116,7 @@ void HealthWatch::examine(std::uint64_t number) {
                                                            python_, nccl_settings_);
 }
 
-void HealthWatch::ask_slurm() {
+void HealthWatch::watch_drains(const Launcher& scheduler) {
   while (!ending_) {
     std::set<std::string> names;
     {
@@ -123,19 +124,20 @@ void HealthWatch::ask_slurm() {
       for (const actor::Host& host : known_->hosts)
         if (!host.is_gone()) names.insert(host.name());
     }
-    if (const auto nodes = slurm_drained_nodes(names)) {
+    if (const auto nodes = scheduler.drained_nodes(names)) {
       const std::lock_guard lock(known_->mutex);
       auto before = std::exchange(known_->drained, {});
       for (const auto& [name, reason] : *nodes) {
         known_->drained[name] = reason;
         known_->flagged.insert(name);
-        if (before[name] != reason) known_->events.sick(name, "SLURM drains it: " + reason, true);
+        if (before[name] != reason)
+          known_->events.sick(name, scheduler.name() + " drains it: " + reason, true);
         before.erase(name);
       }
       for (const std::uint64_t number : known_->examined)
         if (before.contains(known_->hosts[number].name())) examine(number);
     }
-    queue_.run_until(now() + slurm_interval);
+    queue_.run_until(now() + drain_interval);
   }
 }
 

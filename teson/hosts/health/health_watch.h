@@ -9,6 +9,7 @@
 #include "teson/base/thread.h"
 #include "teson/hosts/event_queue.h"
 #include "teson/hosts/health/machine_health.h"
+#include "teson/hosts/launchers/launcher.h"
 
 namespace teson::cluster {
 
@@ -33,11 +34,11 @@ class HealthWatch {
     std::function<void(const std::string& host)> recovered;
   };
 
-  /// `folder`: whose disk must have room, on each machine. `asks_slurm`: they are nodes of SLURM's.
+  /// `folder`: whose disk must have room, on each machine. `scheduler`: of the nodes, or null.
   /// `gpus`: how many each must have. `nccl_settings`: empty unless their GPUs talk to each other.
   /// `python`: as for admit_gpus. The system outlives it.
   HealthWatch(actor::System& system, std::string folder, int gpus, std::string python,
-              bool asks_slurm, std::vector<std::string> nccl_settings, Events events);
+              const Launcher* scheduler, std::vector<std::string> nccl_settings, Events events);
   ~HealthWatch();
   HealthWatch(const HealthWatch&) = delete;
   HealthWatch& operator=(const HealthWatch&) = delete;
@@ -48,7 +49,7 @@ class HealthWatch {
  private:
   struct Known;
   class Observer;
-  void ask_slurm();
+  void watch_drains(const Launcher& scheduler);
   void examine(std::uint64_t number);
 
   const std::string folder_;
@@ -60,7 +61,7 @@ class HealthWatch {
   const actor::ActorRef<HealthObserver> observer_;
   EventQueue queue_;
   bool ending_ = false;  ///< the thread's
-  Thread slurm_;
+  Thread drain_watch_;
 };
 
 }  // namespace teson::cluster

@@ -11,7 +11,7 @@
 #include "teson/base/storage_thread.h"
 #include "teson/hosts/health/fabric_check.h"
 #include "teson/hosts/health/gpu_health.h"
-#include "teson/hosts/launchers/kubernetes/kubernetes.h"
+#include "teson/hosts/launchers/launchers.h"
 #include "teson/job/run_folder.h"
 #include "teson/reliability/infiniband_ports.h"
 #include "teson/reliability/network_counters.h"
@@ -149,7 +149,7 @@ void OwnHealth::keep_looking(const actor::Actor<HealthObserver>& run, std::uint6
     if (looks == 0 || !reasons.empty() || has_recovered)
       (void)run.cast<&HealthObserver::examined>(number, reasons);
     // By now the kubelet has reported why it restarted this agent.
-    if (const auto notice = looks == 1 ? pod_memory_notice() : std::nullopt)
+    if (const auto notice = looks == 1 ? own_launcher().restart_notice() : std::nullopt)
       (void)run.cast<&HealthObserver::notice>(*notice);
     queue_.run_until(now() + look_interval);
   }

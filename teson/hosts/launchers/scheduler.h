@@ -1,14 +1,12 @@
 #pragma once
 
 #include <cstdint>
-#include <memory>
 #include <optional>
 #include <set>
 #include <string>
 
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
-#include "teson/job/run_folder.h"
 
 namespace teson::cluster {
 
@@ -50,8 +48,5 @@ class Scheduler {
   /// Whether the notice of the job's time limit is due.
   bool is_at_time_limit();
 };
-
-/// Null unless this process is in a SLURM job or in a run's pod.
-std::unique_ptr<Scheduler> current_scheduler(const job::RunPaths& paths);
 
 }  // namespace teson::cluster

@@ -187,19 +187,13 @@ std::string silent_first_pod(const std::string& job) {
 }
 
 // A namespace's admin may not grant the right to mark a pod as failed, so it is deleted, without
-// the finalizer that waits for that mark. Manifests of older releases grant only that right.
+// the finalizer that waits for that mark.
 Result<std::string> remove_lost_pod(const std::string& pod) {
-  const auto removed =
-      own_kubectl({"delete", "pod", pod, "--force", "--grace-period=0", "--wait=false"})
-          .and_then([&pod](const std::string&) {
-            return own_kubectl({"patch", "pod", pod, "--type=strategic",
-                                R"(--patch={"metadata":{"$deleteFromPrimitiveList/finalizers":)"
-                                R"(["batch.kubernetes.io/job-tracking"]}})"});
-          });
-  if (removed) return removed;
-  const auto marked = own_kubectl(
-      {"patch", "pod", pod, "--subresource=status", R"(--patch={"status":{"phase":"Failed"}})"});
-  return marked ? marked : removed;
+  TESON_TRY_VOID(
+      own_kubectl({"delete", "pod", pod, "--force", "--grace-period=0", "--wait=false"}));
+  return own_kubectl({"patch", "pod", pod, "--type=strategic",
+                      R"(--patch={"metadata":{"$deleteFromPrimitiveList/finalizers":)"
+                      R"(["batch.kubernetes.io/job-tracking"]}})"});
 }
 
 }  // namespace
@@ -214,7 +208,7 @@ Result<bool> has_kubernetes_job(const std::string& name, const std::string& dige
   TESON_TRY(
       const std::string found,
       kubectl({"get", "job", name, "--output=jsonpath={.metadata.annotations.teson/digest}"}));
-  if (found.empty() || found == digest) return true;  // Older releases wrote none.
+  if (found == digest) return true;
   return fail(ErrorKind::invalid,
               fmt::format("the Job '{0}' is running with other code, arguments or settings. Give "
                           "this run a name of its own (--set run.name=NAME; under `teson run`, "

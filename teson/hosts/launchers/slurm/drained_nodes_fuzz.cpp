@@ -5,9 +5,9 @@
 #include "teson/hosts/launchers/slurm/slurm.h"
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  for (const auto& node :
+  for (const auto& [node, reason] :
        teson::cluster::parse_drained_nodes({reinterpret_cast<const char*>(data), size})) {
-    if (node.reason.empty() || node.reason.find('\n') != std::string::npos) std::abort();
+    if (reason.empty() || reason.find('\n') != std::string::npos) std::abort();
   }
   (void)teson::cluster::parse_slurm_time({reinterpret_cast<const char*>(data), size});
   (void)teson::cluster::parse_gpus_per_node({reinterpret_cast<const char*>(data), size});

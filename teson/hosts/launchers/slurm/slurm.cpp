@@ -243,16 +243,6 @@ int parse_gpus_per_node(std::string_view text) {
   return fewest.value_or(0);
 }
 
-int slurm_gpus(bool on_all_nodes) {
-  const char* const job = std::getenv("SLURM_JOB_ID");
-  if (job != nullptr && on_all_nodes) {
-    const int gpus =
-        parse_gpus_per_node(ask_slurm({"scontrol", "--details", "show", "job", job}).value_or(""));
-    if (gpus > 0) return gpus;
-  }
-  return parse_number<int>(variable("SLURM_GPUS_ON_NODE")).value_or(0);
-}
-
 Result<std::string> ask_slurm(const std::vector<std::string>& command) {
   return output_of(without(filter_variables, command), "", now() + slurm_answer_max);
 }
@@ -302,20 +292,14 @@ std::optional<Duration> parse_time_limit(std::string_view text) {
   return std::chrono::ceil<std::chrono::minutes>(*limit);
 }
 
-// A node's name need not be known to anybody else, and to find that out takes seconds.
-std::string slurm_last_node() {
-  const char* list = std::getenv("SLURM_JOB_NODELIST");  // "node[1-3,7]"
-  if (list == nullptr) return "";
-  const std::string nodes =
-      output_of({"scontrol", "show", "node", "--oneliner", list}).value_or("");
+std::string parse_last_address(std::string_view text) {
   constexpr std::string_view key = " NodeAddr=";
-  const std::size_t last = nodes.rfind(key);
-  if (last == std::string::npos) return "";
-  return std::string(value_of(std::string_view(nodes).substr(last), key, " "));
+  const std::size_t last = text.rfind(key);
+  return last == text.npos ? "" : std::string(value_of(text.substr(last), key, " "));
 }
 
-std::vector<DrainedNode> parse_drained_nodes(std::string_view text) {
-  std::vector<DrainedNode> drained;
+std::map<std::string, std::string> parse_drained_nodes(std::string_view text) {
+  std::map<std::string, std::string> drained;
   while (!text.empty()) {
     const std::string_view line = take_line(text);
     const std::string_view name = value_of(line, "NodeName=", " ");
@@ -323,44 +307,9 @@ std::vector<DrainedNode> parse_drained_nodes(std::string_view text) {
     if (!contains(state, "DRAIN") && !contains(state, "FAIL")) continue;
     // "Reason=the fan is loud [root@2026-12-21T05:00:00]"
     const std::string_view reason = value_of(line, " Reason=", " [");
-    drained.push_back(
-        {std::string(name), reason.empty() ? "no reason given" : std::string(reason)});
+    drained.emplace(name, reason.empty() ? "no reason given" : reason);
   }
   return drained;
-}
-
-Result<std::vector<DrainedNode>> slurm_drained_nodes(const std::set<std::string>& names) {
-  if (names.empty()) return {};
-  const std::string list = fmt::format("{}", fmt::join(names, ","));
-  return ask_slurm({"scontrol", "show", "node", "--oneliner", list}).map(parse_drained_nodes);
-}
-
-bool can_submit_to_slurm() {
-  return output_of({"sbatch", "--version"}).has_value();
-}
-
-Result<void> check_slurm_options(const std::vector<std::string>& options) {
-  for (const std::string& option : options) {
-    if (!option.starts_with("--") || option.size() == 2) {
-      return fail(ErrorKind::invalid,
-                  "--sbatch: expected one long option with its value, such as "
-                  "--sbatch=--partition=gpu; found '{}'",
-                  option);
-    }
-    const std::string name = option.substr(0, option.find('='));
-    if (name.starts_with("--container")) {
-      return fail(ErrorKind::invalid,
-                  "--sbatch: in a container the controller could not reach SLURM; "
-                  "move {0} to --container='{0}=…'",
-                  name);
-    }
-    for (const char* own : {"--nodes", "--output", "--error", "--signal", "--wrap", "--array"}) {
-      if (name != own) continue;
-      return fail(ErrorKind::invalid, "--sbatch: leave out {}; teson train decides that itself",
-                  name);
-    }
-  }
-  return {};
 }
 
 std::vector<AgentCommand> slurm_agents(const std::string& agent, const job::RunPaths& paths,
@@ -464,15 +413,16 @@ Result<void> check_batch_job(const BatchJob& job) {
   return refusal(tested.error());
 }
 
-Result<std::optional<SlurmJob>> SlurmJob::find(const job::RunPaths& paths) {
+Result<std::unique_ptr<SubmittedJob>> SlurmJob::find(const job::RunPaths& paths) {
   const auto id = parse_job_id(read_file(id_file(paths), id_bytes_max).value_or(""));
-  if (!id) return std::nullopt;
+  if (!id) return nullptr;
   TESON_TRY(const auto state, state_of(*id));
-  if (state.empty()) return std::nullopt;
-  return SlurmJob(*id, log_file(paths));
+  if (state.empty()) return nullptr;
+  return std::make_unique<SlurmJob>(*id, log_file(paths));
 }
 
-Result<SlurmJob> SlurmJob::submit(const job::RunPaths& paths, const BatchJob& job) {
+Result<std::unique_ptr<SubmittedJob>> SlurmJob::submit(const job::RunPaths& paths,
+                                                       const BatchJob& job) {
   std::error_code code;
   std::filesystem::remove(slurm_exclude_file(paths), code);
   const auto answer = output_of(job.command, job.script);
@@ -486,11 +436,12 @@ Result<SlurmJob> SlurmJob::submit(const job::RunPaths& paths, const BatchJob& jo
   }
   TESON_TRY_VOID(write_file_atomic(id_file(paths),
                                    id->number + (id->cluster.empty() ? "" : ";" + id->cluster)));
-  return SlurmJob(*id, log_file(paths));
+  return std::make_unique<SlurmJob>(*id, log_file(paths));
 }
 
 std::string SlurmJob::cancel_command() const {
-  return fmt::format("scancel {}{}", id_.cluster.empty() ? "" : "-M " + id_.cluster + " ", id());
+  return fmt::format("scancel {}{}", id_.cluster.empty() ? "" : "-M " + id_.cluster + " ",
+                     id_.number);
 }
 
 Result<void> SlurmJob::follow(const std::stop_token& stop) const {
@@ -520,7 +471,7 @@ Result<void> SlurmJob::follow(const std::stop_token& stop) const {
       interval = std::min(interval * 3 / 2, state_interval_max);
       const auto found = state_of(id_);
       over = found && found->empty();
-      if (found && !over && *found != state) fmt::print("SLURM job {}: {}\n", id(), *found);
+      if (found && !over && *found != state) fmt::print("{}: {}\n", title(), *found);
       if (found) state = *found;
     }
     std::this_thread::sleep_for(log_interval);

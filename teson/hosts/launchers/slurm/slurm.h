@@ -1,6 +1,7 @@
 #pragma once
 
 #include <filesystem>
+#include <map>
 #include <memory>
 #include <optional>
 #include <set>
@@ -13,6 +14,7 @@
 #include "teson/base/error.h"
 #include "teson/hosts/launchers/agents.h"
 #include "teson/hosts/launchers/container.h"
+#include "teson/hosts/launchers/launcher.h"
 #include "teson/hosts/launchers/scheduler.h"
 #include "teson/job/run_folder.h"
 
@@ -24,29 +26,13 @@ inline constexpr const char* exclude_variable = "TESON_EXCLUDED_NODES";
 /// Nodes of the SLURM job that this process belongs to; 0: it belongs to none.
 int slurm_nodes();
 
-/// GPUs that this process's job has on this node, or on each of its nodes, which under salloc
-/// need not include this one.
-int slurm_gpus(bool on_all_nodes);
-/// The latter from what `scontrol --details show job` prints.
+/// The fewest GPUs on a node of a job, from what `scontrol --details show job` prints.
 int parse_gpus_per_node(std::string_view text);
 
-/// Where SLURM reaches the last of them: another one than this, if there are several. Empty if it
-/// does not say.
-std::string slurm_last_node();
-
-/// Whether jobs can be submitted from here: sbatch is there.
-bool can_submit_to_slurm();
-
-/// A node that gets no new jobs, since somebody has said so: a person, or a check of the site.
-struct DrainedNode {
-  std::string name;
-  std::string reason;  ///< in their words
-  bool operator==(const DrainedNode&) const = default;
-};
-/// Those of these nodes. An error if SLURM does not answer in 10 s.
-Result<std::vector<DrainedNode>> slurm_drained_nodes(const std::set<std::string>& names);
-/// The same from what `scontrol show node --oneliner` prints.
-std::vector<DrainedNode> parse_drained_nodes(std::string_view text);
+/// These read what `scontrol show node --oneliner` prints: where SLURM reaches the last node, and
+/// the nodes that get no new jobs, with the reasons.
+std::string parse_last_address(std::string_view text);
+std::map<std::string, std::string> parse_drained_nodes(std::string_view text);
 
 struct SlurmJobId {
   std::string number;
@@ -85,9 +71,6 @@ struct SlurmRequest {
   std::string mark;  ///< the comment by which a job of salloc is found, whose number is not known
 };
 
-/// `invalid` for options that are none, or with which the job could not work.
-Result<void> check_slurm_options(const std::vector<std::string>& options);
-
 /// The commands that run `agent`, a host agent in words for a shell, on each node of this process's
 /// job. If all agents but not the job's controller are left, they have the job requeued.
 std::vector<AgentCommand> slurm_agents(const std::string& agent, const job::RunPaths& paths,
@@ -122,19 +105,19 @@ std::unique_ptr<Scheduler> salloc_scheduler(std::string mark,
 
 /// A run as a SLURM job, seen from a machine that can submit one. The job is requeued when its
 /// controller is lost or told to end, and resumes.
-class SlurmJob {
+class SlurmJob final : public SubmittedJob {
  public:
   /// Of the run in this folder, if it waits, runs or is about to run again.
-  static Result<std::optional<SlurmJob>> find(const job::RunPaths& paths);
-  static Result<SlurmJob> submit(const job::RunPaths& paths, const BatchJob& job);
+  static Result<std::unique_ptr<SubmittedJob>> find(const job::RunPaths& paths);
+  static Result<std::unique_ptr<SubmittedJob>> submit(const job::RunPaths& paths,
+                                                      const BatchJob& job);
+  SlurmJob(SlurmJobId id, std::filesystem::path log) : id_(std::move(id)), log_(std::move(log)) {}
 
-  const std::string& id() const { return id_.number; }
-  std::string cancel_command() const;
-  /// Shows what the job prints from now on, until it has ended or `stop` is requested (`aborted`).
-  Result<void> follow(const std::stop_token& stop) const;
+  std::string title() const override { return "SLURM job " + id_.number; }
+  std::string cancel_command() const override;
+  Result<void> follow(const std::stop_token& stop) const override;
 
  private:
-  SlurmJob(SlurmJobId id, std::filesystem::path log) : id_(std::move(id)), log_(std::move(log)) {}
   SlurmJobId id_;
   std::filesystem::path log_;
 };

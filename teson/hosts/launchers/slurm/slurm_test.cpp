@@ -16,8 +16,8 @@ TEST(DrainedNodes, are_told_with_their_reason) {
       "NodeName=n2 Arch=x86_64 CoresPerSocket=1 State=MIXED+DRAIN ThreadsPerCore=1 "
       "ExtSensorsTemp=n/s Reason=the fan is loud [root@2026-12-21T05:00:00]\n"
       "NodeName=n3 State=FAILING Partitions=main";
-  EXPECT_THAT(parse_drained_nodes(text), ElementsAre(DrainedNode{"n2", "the fan is loud"},
-                                                     DrainedNode{"n3", "no reason given"}));
+  EXPECT_THAT(parse_drained_nodes(text), ElementsAre(testing::Pair("n2", "the fan is loud"),
+                                                     testing::Pair("n3", "no reason given")));
   EXPECT_THAT(parse_drained_nodes("slurm_load_node error: Unable to contact slurm controller"),
               IsEmpty());
 }

@@ -1,4 +1,4 @@
-#include "teson/hosts/health/deep_check.h"
+#include "teson/hosts/deep_check.h"
 
 #include <algorithm>
 #include <array>

@@ -1,4 +1,4 @@
-#include "teson/hosts/hosts_wanted.h"
+#include "teson/hosts/launchers/host_launch.h"
 
 #include <algorithm>
 #include <cerrno>
@@ -81,8 +81,18 @@ Result<std::string> address_of_interface(const std::string& name) {
 
 }  // namespace
 
-bool HostsWanted::uses_allocation() const {
-  return names.empty() && listen.empty() && slurm_nodes() > 0;
+bool uses_allocation(const HostsWanted& wanted) {
+  return wanted.names.empty() && wanted.listen.empty() && own_launcher().nodes() > 0;
+}
+
+const Launcher* submits_to(const HostsWanted& wanted) {
+  const bool is_open = wanted.names.empty() && wanted.listen.empty() && !wanted.from_here;
+  return wanted.count > 0 && is_open && own_launcher().nodes() == 0 ? batch_launcher() : nullptr;
+}
+
+const Launcher* scheduler_of(const HostsWanted& wanted) {
+  if (wanted.from_here) return batch_launcher();
+  return own_launcher().nodes() > 0 ? &own_launcher() : nullptr;
 }
 
 // All others follow it: what is derived from an encrypted address is one, too.
@@ -97,7 +107,7 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
   }
   std::vector<std::string> others = wanted.names;
   if (others.empty()) {
-    if (auto node = slurm_last_node(); !node.empty()) others.push_back(std::move(node));
+    if (auto node = own_launcher().last_node(); !node.empty()) others.push_back(std::move(node));
   }
   others.insert(others.begin(), elsewhere);
   std::optional<net::Address> loopback;  // where this machine is one of them
@@ -118,28 +128,16 @@ Result<net::Address> listen_address(const HostsWanted& wanted) {
               "--interface, or outside SLURM give --listen tcp:HOST:0");
 }
 
-SlurmRequest slurm_request(const HostsWanted& wanted, const std::string& run) {
-  return {.name = run,
-          .nodes = wanted.count,
-          .nodes_min = wanted.count_min,
-          .spares = wanted.spares,
-          .gpus_per_node = wanted.gpus_per_node,
-          .options = wanted.slurm_options,
-          .mark = wanted.job_mark};
-}
-
 std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::RunPaths& paths,
                                          const std::string& run, const std::string& owner,
                                          const std::filesystem::path& programs,
                                          const std::set<std::string>& excluded) {
   const std::string agent = fmt::format("{} host --join -", wanted.container.teson(programs));
   std::vector<AgentCommand> commands;
-  if (wanted.uses_allocation()) {
-    commands = slurm_agents(agent, paths, wanted.gpus_per_node, wanted.container);
+  if (uses_allocation(wanted)) {
+    commands = own_launcher().agents(agent, paths, wanted);
   } else if (wanted.from_here) {
-    SlurmRequest request = slurm_request(wanted, run);
-    request.excluded = excluded;
-    commands.push_back(slurm_agents_alone(agent, paths, request, wanted.container));
+    commands.push_back(batch_launcher()->agents_alone(agent, paths, run, wanted, excluded));
   } else if (wanted.has_local_agent) {
     commands.push_back({.where = "this host",
                         .words = {"sh", "-c", "exec " + agent},
@@ -162,7 +160,8 @@ Result<void> check_hosts(const HostsWanted& wanted) {
     return fail(ErrorKind::invalid, "--min-nodes {}: expected at most --nodes, {}",
                 wanted.count_min, wanted.count);
   }
-  if (wanted.from_here && (!wanted.names.empty() || slurm_nodes() > 0 || !can_submit_to_slurm())) {
+  if (wanted.from_here &&
+      (!wanted.names.empty() || own_launcher().nodes() > 0 || !batch_launcher())) {
     return fail(ErrorKind::invalid,
                 "--from-here has SLURM start agents for --nodes, on a machine that can submit jobs "
                 "and is in none");
@@ -181,7 +180,8 @@ Result<void> check_hosts(const HostsWanted& wanted) {
     return fail(ErrorKind::invalid,
                 "--health ignore turns --deep-check off too; to only log what the check finds, "
                 "give --health observe");
-  TESON_TRY_VOID(check_slurm_options(wanted.slurm_options));
+  for (const Launcher* launcher : launchers())
+    TESON_TRY_VOID(launcher->check(wanted));
   const bool has_srun = wanted.from_here || (wanted.names.empty() && wanted.listen.empty());
   const bool has_ssh = !wanted.names.empty() && wanted.container.srun_options().empty();
   if (wanted.container && (wanted.count == 0 || (!has_srun && !has_ssh && !wanted.are_borrowed))) {
@@ -189,10 +189,10 @@ Result<void> check_hosts(const HostsWanted& wanted) {
                 "--container applies to the agents that SLURM starts (--nodes), or, if it is a "
                 "command, to those of --hosts. Start your own agents inside their containers");
   }
-  if (wanted.uses_allocation() &&
-      (wanted.count_min > 0 ? wanted.count_min : wanted.count) > slurm_nodes()) {
-    return fail(ErrorKind::invalid, "--nodes {} are more than the {} of this SLURM job",
-                wanted.count, slurm_nodes());
+  if (uses_allocation(wanted) &&
+      (wanted.count_min > 0 ? wanted.count_min : wanted.count) > own_launcher().nodes()) {
+    return fail(ErrorKind::invalid, "--nodes {} are more than the {} of this {} job", wanted.count,
+                own_launcher().nodes(), own_launcher().name());
   }
   if (wanted.listen.empty()) return {};
   const auto address = net::Address::parse(wanted.listen);

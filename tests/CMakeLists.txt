@@ -29,7 +29,7 @@ foreach(folder ${folders})
   add_subdirectory(${folder})
 endforeach()
 
-foreach(program teson teson-worker teson_python teson_python_torch teson_python_actors teson_actor_api_test)
+foreach(program teson teson-worker teson_python teson_python_torch teson_python_actors)
   if(TARGET ${program})
     add_dependencies(quick_tests ${program})
   endif()

@@ -59,7 +59,7 @@ def faults_of(path, includers):
     folder = folder_of(path)
     relative = path.relative_to(ROOT).as_posix()
     program = next((p for p in NOT_IN_PROGRAM if relative.startswith(p + "/")), None)
-    torch_allowed = folder in TORCH_FOLDERS or relative.startswith(("apps/worker/", "examples/", "tests/cuda/", "tests/passes/", "tests/test_device/", "tests/releases/", "bench/"))
+    torch_allowed = folder in TORCH_FOLDERS or relative.startswith(("apps/worker/", "examples/", "tests/cuda/", "tests/passes/", "tests/test_device/", "bench/"))
     for number, name in includes(path):
         where = f"{relative}:{number}: "
         target = name.split("/")[1] if name.startswith("teson/") and name.count("/") >= 2 else None
@@ -76,7 +76,7 @@ def faults_of(path, includers):
             yield where + f"{program} may not use {target}/"
         if TORCH.match(name) and not torch_allowed:
             yield where + f"'{name}': libtorch belongs to {', '.join(sorted(TORCH_FOLDERS))}, apps/worker and examples"
-        if name == "torch/torch.h" and not (folder == "model" and path.suffix == ".cpp" or relative.startswith(("examples/", "tests/releases/"))):
+        if name == "torch/torch.h" and not (folder == "model" and path.suffix == ".cpp" or relative.startswith("examples/")):
             yield where + "torch/torch.h takes 25 s to compile: only sources of model/ and examples may include it"
         if GRPC.search(name) and not (folder == "torchft" or relative.startswith(("apps/teson/", "tests/torchft/", "bench/bench_torchft"))):
             yield where + f"'{name}': gRPC and protobuf belong to torchft/"

@@ -50,7 +50,6 @@ constexpr int job_lost_s = 60;
 
 struct HostArguments {
   std::string join;
-  std::string listen;
   int give_up_s = 0;
   std::optional<std::uint64_t> rank;  // in the allocation whose folder is `join`
   std::string name;
@@ -127,7 +126,6 @@ Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, const HostA
                                                  AgentFlags& flags) {
   actor::HostAgentOptions options;
   TESON_TRY(options.address, net::Address::parse(owner.address));
-  options.listen = !arguments.listen.empty();
   options.secret = owner.secret;
   if (const auto name = cluster::own_launcher().node_name(); !name.empty()) options.name = name;
   if (!arguments.name.empty()) options.name = arguments.name;
@@ -289,14 +287,10 @@ int serve_allocation(const HostArguments& arguments) {
 
 int run_host(const HostArguments& arguments) {
   if (arguments.rank) return serve_allocation(arguments);
-  const bool listens = !arguments.listen.empty();
-  if (!listens && arguments.join.empty())
-    return report({ErrorKind::invalid, "--join or --listen is required"});
   // Bad TLS settings are reported now, not when a run appears in the folder.
   if (const auto tls = net::Tls::from_environment(); !tls) return report(tls.error());
   const bool is_started_by_run = arguments.join == by_input;
   std::optional<Owner> given;
-  if (listens) given = at_address(arguments.listen);
   if (is_started_by_run) {
     // Schedulers send them to every process of a run, in which the controller alone acts on them.
     job::leave_signals_to_controller();
@@ -323,7 +317,7 @@ int run_host(const HostArguments& arguments) {
     if (owner && *owner != served) {
       server.reset();
       auto started = serve(*owner, arguments, flags);
-      if (!started) return report(started.error().in(listens ? "--listen" : "--join"));
+      if (!started) return report(started.error().in("--join"));
       server = std::move(*started);
       served = *owner;
       deputy.on_new_owner();
@@ -374,23 +368,18 @@ void add_host(Commands& commands) {
       "TLS\n"
       "  TESON_TLS_CERT, TESON_TLS_KEY, TESON_TLS_CA: PEM files for mutual TLS on TCP connections\n"
       "Example:\n  teson host --join /shared/runs/job");
-  auto* join =
-      command->add_option("--join", arguments->join,
-                          "Connect to the controller at this address (tcp:HOST:PORT, tls:HOST:PORT "
-                          "or unix:/PATH) or of this run folder, retrying until it is up. With -, "
-                          "read ADDRESS SECRET from stdin and exit when stdin closes");
   command
-      ->add_option("--listen", arguments->listen,
-                   "Listen at this address for controllers that call System::connect_host")
-      ->excludes(join);
+      ->add_option("--join", arguments->join,
+                   "Connect to the controller at this address (tcp:HOST:PORT, tls:HOST:PORT "
+                   "or unix:/PATH) or of this run folder, retrying until it is up. With -, "
+                   "read ADDRESS SECRET from stdin and exit when stdin closes")
+      ->required();
   command
       ->add_option("--give-up", arguments->give_up_s,
                    "Exit with status 3 after this many seconds without a controller")
       ->check(number_from(1, 86'400));
-  command
-      ->add_option("--rank", arguments->rank,
-                   "Be this host of the teson.job allocation whose folder is --join")
-      ->needs(join);
+  command->add_option("--rank", arguments->rank,
+                      "Be this host of the teson.job allocation whose folder is --join");
   command->add_option("--name", arguments->name, "Name of this host in messages and logs");
 }
 

@@ -85,11 +85,6 @@ class Hosting {
   ActorRef<T> host(std::string name, std::unique_ptr<T> actor, ActorOptions options = {}) {
     return detail::host_actor(node(), std::move(name), std::move(actor), options);
   }
-  /// Ends an actor that `host` has made, like ActorMesh::stop. Not from one of its own handlers.
-  template <typename T>
-  Result<void> stop(ActorRef<T> ref) {
-    return node().stop_hosted(ref.proc, ref.actor, call_deadline());
-  }
   /// A reference made usable.
   template <typename T>
   Actor<T> actor(ActorRef<T> ref) {

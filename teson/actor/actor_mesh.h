@@ -3,22 +3,19 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <set>
 #include <string>
-#include <type_traits>
+#include <string_view>
 #include <utility>
 #include <vector>
 
 #include "teson/actor/actor_ref.h"
 #include "teson/actor/call.h"
 #include "teson/actor/endpoints.h"
-#include "teson/actor/fold.h"
 #include "teson/actor/internal/node.h"
 #include "teson/actor/internal/wire.h"
 #include "teson/actor/reduce.h"
 #include "teson/actor/region.h"
 #include "teson/actor/shape.h"
-#include "teson/actor/sliceable.h"
 #include "teson/base/check.h"
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
@@ -34,12 +31,10 @@ struct Runtime;
 /// A call that is registered but not yet sent, and the processes it goes to: a slot each.
 struct BegunCall {
   std::shared_ptr<PendingCall> pending;
-  std::vector<std::shared_ptr<RemoteProc>> procs;  ///< none where a slot is complete already
+  std::vector<std::shared_ptr<RemoteProc>> procs;  ///< null for a vacant rank
 
   static BegunCall to(Runtime& runtime, std::vector<std::shared_ptr<RemoteProc>> procs,
                       Instant deadline);
-  /// Completes a slot to which nothing is to be sent.
-  void refuse(std::size_t index, Error error);
   /// Sends the payload; slots that cannot be reached are completed with the reason.
   void send(const net::Payload& payload, Kind kind = Kind::call) const;
 
@@ -54,9 +49,6 @@ struct Targets {
   std::string slice;  ///< the region as messages carry it; empty: all that was spawned
   std::uint64_t actor = 0;
   Duration deadline{};
-  /// Ranks whose actor was stopped: of the whole spawn, whose handles share it. Under the mutex of
-  /// the mesh.
-  std::shared_ptr<std::set<std::size_t>> stopped;
 
   Targets through(Region part) const;
   BegunCall begin() const;
@@ -64,32 +56,39 @@ struct Targets {
   BegunCall begin_choice() const;
   /// The first error; the others have been sent to all the same.
   Result<void> send_cast(const net::Payload& payload) const;
-  Result<void> stop() const;
   std::uint64_t proc_of(std::size_t rank) const;
 };
 
 }  // namespace detail
 
-/// Actors of type T, one in each of some processes of a mesh. A light handle: copyable, outlives
+/// Actors of type T, one in each process of a mesh or of a slice. A light handle: copyable, outlives
 /// its mesh (calls are then `disconnected`), stays valid when ranks are replaced. Threads: any.
 /// Messages of one thread arrive at each actor in the order sent, over all ways of sending and over
 /// slices alike.
 ///
-///   call      to all; waits for all, or for a quorum       call.h
+///   call      to all; waits for all                        call.h
 ///   call_one  to the only actor of a mesh of one
 ///   choose    to the one with the least to do
 ///   stream    to all; replies in the order they come
 ///   reduce    to all; one value out of all replies         reduce.h
 ///   cast      to all; no reply
-///   stop      ends them
 template <typename T>
-class ActorMesh : public Sliceable<ActorMesh<T>> {
+class ActorMesh {
  public:
   explicit ActorMesh(detail::Targets targets) : targets_(std::move(targets)) {}
 
-  const Region& region() const { return targets_.region; }
-  /// The actors of some of its ranks, arranged as in `part`. Every rank of it must be in region().
-  ActorMesh through(Region part) const { return ActorMesh(targets_.through(std::move(part))); }
+  std::size_t size() const { return targets_.region.ranks(); }
+  Shape shape() const { return targets_.region.shape(); }
+  /// The one at a rank of this mesh, 0 … size() - 1, as a mesh without dimensions.
+  ActorMesh at(std::size_t rank) const {
+    return ActorMesh(targets_.through(*Region::make({.offset = targets_.region.rank_at(rank)})));
+  }
+  /// Those at `index` along a dimension, which goes: of {replica, shard}, at("replica", 1) has the
+  /// shards of one replica. `invalid`, naming the dimension, what there is and what was asked.
+  Result<ActorMesh> at(std::string_view dimension, std::uint64_t index) const {
+    TESON_TRY(auto part, targets_.region.at(dimension, index));
+    return ActorMesh(targets_.through(std::move(part)));
+  }
   /// The same actors, with another deadline for their calls.
   ActorMesh within(Duration deadline) const {
     ActorMesh other = *this;
@@ -105,7 +104,7 @@ class ActorMesh : public Sliceable<ActorMesh<T>> {
   }
   template <auto Method, typename... Args>
   [[nodiscard]] CallOne<ReplyOf<Method>> call_one(const Args&... args) const {
-    TESON_CHECK(this->size() == 1, this->size());
+    TESON_CHECK(size() == 1, size());
     return CallOne<ReplyOf<Method>>(send<Method>(targets_.begin(), args...));
   }
   /// Calls the living rank that owes this process the fewest replies to calls of any kind; among
@@ -122,15 +121,7 @@ class ActorMesh : public Sliceable<ActorMesh<T>> {
   /// Blocks until every rank has replied or failed.
   template <auto Method, typename Operation, typename... Args>
   [[nodiscard]] auto reduce(const Operation& operation, const Args&... args) const {
-    if constexpr (std::is_same_v<Operation, First>) {
-      return detail::first_value(stream<Method>(args...));
-    } else if constexpr (std::is_invocable_v<const Operation&,
-                                             std::vector<Result<ReplyOf<Method>>>>) {
-      return detail::reduce(call<Method>(args...).wait(), operation);
-    } else {
-      return detail::reduce(call<Method>(args...).wait(),
-                            detail::InRankOrder<Operation>{operation});
-    }
+    return detail::reduce(call<Method>(args...).wait(), operation);
   }
   /// An error (the first) means that some were not reached; success does not mean that it was
   /// handled. If a handler fails, its actor ends and SystemOptions::on_actor_failure is told.
@@ -138,16 +129,6 @@ class ActorMesh : public Sliceable<ActorMesh<T>> {
   Result<void> cast(const Args&... args) const {
     return targets_.send_cast(payload<Method>(0, args...));
   }
-
-  /// Ends the actors; their processes live on. Each handles what was sent to it before, then its
-  /// object is destroyed, on its thread. Messages that follow are refused as `disconnected`, saying
-  /// that its owner has stopped it, and a process that replaces another does not get it again. It
-  /// is no failure: nobody is told of one.
-  /// Blocks until every rank has confirmed, at most until the deadline of this handle; then the
-  /// error (`timed_out`) names the ranks that have not: their actors end when their handlers
-  /// return. An actor that has ended before, and one whose process is dead, counts as stopped; so
-  /// this may be called again. Not on the I/O thread, nor in a handler that runs in place.
-  Result<void> stop() const { return targets_.stop(); }
 
  private:
   template <auto Method, typename... Args>

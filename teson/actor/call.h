@@ -1,6 +1,5 @@
 #pragma once
 
-#include <algorithm>
 #include <cstddef>
 #include <memory>
 #include <optional>
@@ -36,20 +35,6 @@ struct RankReply {
   Result<R> reply;
 };
 
-/// How many values a call is to wait for.
-struct Quorum {
-  std::size_t values = 1;
-};
-inline constexpr Quorum any{1};
-
-/// What a call has brought when its quorum was there, or could no longer be.
-template <typename R>
-struct Answers {
-  bool quorum = false;                  ///< it was there
-  std::vector<RankReply<R>> replies;    ///< of the ranks that have answered or failed, by rank
-  std::vector<std::size_t> unanswered;  ///< the other ranks; what they still say is dropped
-};
-
 /// A call to every rank of a mesh.
 template <typename R>
 class Call {
@@ -66,29 +51,6 @@ class Call {
     for (std::size_t rank = 0; rank < pending->size(); ++rank)
       results.push_back(detail::decode_reply<R>(*pending->take(rank)));
     return results;
-  }
-
-  /// Blocks until so many ranks have answered with a value, or too many have failed. Once.
-  Answers<R> wait_for(Quorum quorum) {
-    TESON_CHECK(pending_ != nullptr && "a call is waited for once");
-    const auto pending = std::move(pending_);
-    Answers<R> answers;
-    std::vector<bool> taken(pending->size());
-    std::size_t values = 0;
-    const auto take = [&](std::size_t rank) {
-      auto raw = pending->take(rank);
-      if (!raw) return answers.unanswered.push_back(rank);
-      taken[rank] = true;
-      answers.replies.push_back({rank, detail::decode_reply<R>(std::move(*raw))});
-      values += answers.replies.back().reply ? 1 : 0;
-    };
-    for (auto open = taken.size(); values < quorum.values && values + open >= quorum.values; --open)
-      take(*pending->wait_next());
-    for (std::size_t rank = 0; rank < taken.size(); ++rank)
-      if (!taken[rank]) take(rank);
-    std::ranges::sort(answers.replies, {}, &RankReply<R>::rank);
-    answers.quorum = values >= quorum.values;
-    return answers;
   }
 
   /// Whether wait() would return at once.

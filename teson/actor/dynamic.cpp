@@ -125,7 +125,7 @@ void DynamicActors::host(std::uint64_t actor, std::string name, std::string clas
 }
 
 Result<void> DynamicActors::stop(std::uint64_t actor, Duration deadline) {
-  return node_.stop_hosted(self(), actor, deadline);
+  return node_.stop_hosted(actor, deadline);
 }
 
 net::Payload DynamicActors::payload_of(const DynamicTarget& target, std::uint64_t call,

@@ -23,9 +23,8 @@ namespace teson::actor {
 ///       virtual Result<Started> start(const Config& config) = 0;  // an error goes to the caller
 ///       virtual int status() = 0;
 ///       virtual void stop_at_boundary() = 0;
-///       virtual void evaluate(int step, actor::Port<double> loss) = 0;  // answers later: port.h
 ///       using endpoints = actor::Endpoints<&Worker::start, &Worker::status,
-///                                          &Worker::stop_at_boundary, &Worker::evaluate>;
+///                                          &Worker::stop_at_boundary>;
 ///       using arguments = std::tuple<std::string>;  // of spawn; may be left out
 ///     };
 ///
@@ -34,14 +33,9 @@ namespace teson::actor {
 /// while the handler runs.
 ///
 /// An error of a handler, returned or thrown, goes to the caller, and the actor lives on. Where
-/// nobody waits for it (a cast), or where the handler has given its reply into the hands of others
-/// (a port), the actor ends, and its owner is told.
+/// nobody waits for it (a cast), the actor ends, and its owner is told.
 template <auto... Methods>
 struct Endpoints {};
-
-/// The last parameter of an endpoint that answers later (port.h).
-template <typename R>
-class Port;
 
 namespace detail {
 
@@ -54,40 +48,11 @@ struct Plain<Result<R>> {
   using type = R;
 };
 
-template <typename T>
-struct PortOf;
-template <typename R>
-struct PortOf<Port<R>> {
-  using Value = R;
-};
-template <typename T>
-concept IsPort = requires { typename PortOf<std::remove_cvref_t<T>>::Value; };
-template <typename... A>
-inline constexpr bool ends_with_port = (false, ..., IsPort<A>);
-
-template <typename Tuple, typename = std::make_index_sequence<std::tuple_size_v<Tuple> - 1>>
-struct WithoutLast;
-template <typename... A, std::size_t... I>
-struct WithoutLast<std::tuple<A...>, std::index_sequence<I...>> {
-  using Last = std::tuple_element_t<sizeof...(A) - 1, std::tuple<A...>>;
-  using type = std::tuple<std::tuple_element_t<I, std::tuple<A...>>...>;
-};
-
 /// What a member function takes and yields as an endpoint.
 template <typename R, typename... A>
 struct Signature {
   using Arguments = std::tuple<std::remove_cvref_t<A>...>;
   using Reply = typename Plain<R>::type;
-  static constexpr bool answers_later = false;
-};
-template <typename R, typename... A>
-  requires ends_with_port<A...>
-struct Signature<R, A...> {
-  static_assert(std::is_void_v<R>, "an endpoint with a port answers through it and returns void");
-  using Split = WithoutLast<std::tuple<std::remove_cvref_t<A>...>>;
-  using Arguments = typename Split::type;
-  using Reply = typename PortOf<typename Split::Last>::Value;
-  static constexpr bool answers_later = true;
 };
 
 template <typename Method>
@@ -170,7 +135,7 @@ struct EndpointList<Endpoints<Methods...>> {
 
 }  // namespace detail
 
-/// What a call of an endpoint yields: R for one that returns R or Result<R>, or ends in a Port<R>.
+/// What a call of an endpoint yields: R for one that returns R or Result<R>.
 template <auto Method>
 using ReplyOf = typename detail::MethodTraits<decltype(Method)>::Reply;
 

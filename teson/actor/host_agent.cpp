@@ -2,7 +2,6 @@
 
 #include <atomic>
 #include <cerrno>
-#include <list>
 #include <map>
 #include <mutex>
 #include <optional>
@@ -97,7 +96,6 @@ class AgentActor final : public HostAgent {
             .arguments = wanted.arguments,
             .environment = wanted.environment,
             .log_file = wanted.log_file,
-            .working_folder = wanted.working_folder,
             .standbys = &standbys_};
   }
 
@@ -139,17 +137,10 @@ class AgentActor final : public HostAgent {
 namespace {
 
 constexpr Duration connect_deadline = std::chrono::seconds(10);
-constexpr std::size_t owners_max = 16;
 
 }  // namespace
 
 struct HostServer::State {
-  /// The thread that serves the owner it joins, or one that has connected.
-  struct Session {
-    Thread thread;
-    std::atomic<bool> done = false;
-  };
-
   explicit State(HostAgentOptions agent_options)
       : options(completed(std::move(agent_options))),
         // Owners count theirs from 1; agents choose far above.
@@ -181,36 +172,6 @@ struct HostServer::State {
     if (options.say) options.say(line);
   }
 
-  Result<void> listen() {
-    TESON_TRY(listener, net::listen_for_channels(loop, options.address, channel_options("", false),
-                                                 std::bind_front(&State::accept, this)));
-    say("waiting for an owner at " + listener->address().to_string());
-    return {};
-  }
-
-  /// Loop's thread.
-  void accept(std::unique_ptr<net::Channel> channel) {
-    const auto owner = net::decode<detail::OwnerHello>(channel->peer_body());
-    if (owner && owner->resumes) {
-      std::lock_guard lock(mutex);
-      for (const auto& [proc, token] : served)
-        if (detail::same_word(owner->token, token)) return proc->resume(std::move(channel));
-      return;
-    }
-    sessions.remove_if([](Session& session) {
-      if (session.done) session.thread.join();
-      return !session.thread.joinable();
-    });
-    if (sessions.size() >= owners_max)
-      return say(fmt::format("refused an owner: {} are connected already", owners_max));
-    Session& session = sessions.emplace_back();
-    const auto shared = std::make_shared<std::unique_ptr<net::Channel>>(std::move(channel));
-    session.thread = Thread("teson-owner", [this, shared, &session] {
-      serve(std::move(*shared), std::nullopt);
-      session.done = true;
-    });
-  }
-
   /// Connects, serves, and again, until stopped.
   void run() {
     std::string problem;
@@ -233,7 +194,7 @@ struct HostServer::State {
   }
 
   /// Until the owner is gone, or this agent is to end.
-  void serve(std::unique_ptr<net::Channel> channel, std::optional<net::Dial> dial) {
+  void serve(std::unique_ptr<net::Channel> channel, net::Dial dial) {
     const std::string who = channel->peer().to_string();
     const auto owner = net::decode<detail::OwnerHello>(channel->peer_body());
     if (!owner || owner->wire != detail::wire_hash())
@@ -248,14 +209,14 @@ struct HostServer::State {
     {
       std::lock_guard lock(mutex);
       if (stopping) return;
-      served[proc.get()] = owner->token;
+      served = proc.get();
     }
     proc->start();
     say("serving the owner at " + who);
     const StopReason why = proc->wait();
     {
       std::lock_guard lock(mutex);
-      served.erase(proc.get());
+      served = nullptr;
     }
     if (why == StopReason::parent_gone)
       say("the owner at " + who + " is gone: its processes are ended");
@@ -265,14 +226,11 @@ struct HostServer::State {
     {
       std::lock_guard lock(mutex);
       stopping = true;
-      for (const auto& [proc, token] : served)
-        proc->stop();
+      if (served != nullptr) served->stop();
     }
     changed.notify_all();
     ::eventfd_write(cancel.get(), 1);
-    listener.reset();
-    for (Session& session : sessions)
-      session.thread.join();
+    thread.join();
   }
 
   const HostAgentOptions options;
@@ -282,22 +240,16 @@ struct HostServer::State {
   net::Loop loop{"teson-host-io"};
   Mutex mutex;
   Condition changed;
-  std::map<Proc*, std::string> served;  ///< with the token that resumes each connection
+  Proc* served = nullptr;
   bool stopping = false;
-  std::list<Session> sessions;  ///< the loop's thread, while it listens
-  std::unique_ptr<net::AuthenticatedListener> listener;
+  Thread thread;
 };
 
 Result<std::unique_ptr<HostServer>> HostServer::start(HostAgentOptions options) {
   TESON_TRY(options.tls, net::Tls::for_address(options.address, options.tls));
   auto state = std::make_unique<State>(std::move(options));
   if (!state->cancel) return fail_errno("eventfd", errno);
-  if (state->options.listen) {
-    TESON_TRY_VOID(state->listen());
-  } else {
-    state->sessions.emplace_back().thread =
-        Thread("teson-owner", [state = state.get()] { state->run(); });
-  }
+  state->thread = Thread("teson-owner", [state = state.get()] { state->run(); });
   return std::unique_ptr<HostServer>(new HostServer(std::move(state)));
 }
 
@@ -306,13 +258,9 @@ HostServer::~HostServer() {
   state_->stop();
 }
 
-net::Address HostServer::address() const {
-  return state_->listener ? state_->listener->address() : state_->options.address;
-}
-
 bool HostServer::has_owner() const {
   std::lock_guard lock(state_->mutex);
-  return !state_->served.empty();
+  return state_->served != nullptr;
 }
 
 bool HostServer::is_busy() const {

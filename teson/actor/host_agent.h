@@ -16,24 +16,10 @@ class Launcher;
 }
 class Proc;
 
-namespace detail {
-
-/// Keeps `{address, "secret"}` from compiling to an agent that listens without a secret.
-struct OnlyBool {
-  OnlyBool(bool given) : value(given) {}
-  OnlyBool(const char*) = delete;
-  operator bool() const { return value; }
-  bool value;
-};
-
-}  // namespace detail
-
 /// What a host agent does.
 struct HostAgentOptions {
   /// The owner's address, to which it connects, again and again.
   net::Address address;
-  /// Makes it listen at `address` instead, for up to 16 owners (System::connect_host).
-  detail::OnlyBool listen = false;
   /// Of the job, the same as the owner's; may be empty on loopback and Unix sockets only.
   std::string secret;
   /// Certificates for TCP. Null: those of TESON_TLS_CERT, _KEY and _CA, if these are set.
@@ -54,15 +40,13 @@ struct HostAgentOptions {
 /// them when the owner is gone; then waits for the next owner. `teson host` is this function.
 class HostServer {
  public:
-  /// Returns at once. It fails if the TLS settings are bad or it cannot listen.
+  /// Returns at once. It fails if the TLS settings are bad.
   static Result<std::unique_ptr<HostServer>> start(HostAgentOptions options);
   /// Ends what was started here.
   ~HostServer();
   HostServer(const HostServer&) = delete;
   HostServer& operator=(const HostServer&) = delete;
 
-  /// Returns the address it listens at, with a port 0 resolved, or else that of its owner.
-  net::Address address() const;
   /// Whether there is an owner now.
   bool has_owner() const;
   /// Whether processes run here that were started for an owner.

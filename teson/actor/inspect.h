@@ -75,10 +75,9 @@ struct MeshSnapshot {
 /// The agent of a machine that has joined.
 struct HostSnapshot {
   std::string name;
-  std::int64_t pid = 0;       ///< of the agent
-  std::string gone;           ///< why, if it is
-  std::string no_answer;      ///< as in ProcSnapshot
-  std::uint64_t relayed = 0;  ///< always 0 (docs/reference/compatibility.md)
+  std::int64_t pid = 0;   ///< of the agent
+  std::string gone;       ///< why, if it is
+  std::string no_answer;  ///< as in ProcSnapshot
   std::vector<ActorSnapshot> actors;
 };
 

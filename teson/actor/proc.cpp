@@ -77,10 +77,6 @@ void Proc::stop() {
   state_->stop(StopReason::asked);
 }
 
-void Proc::resume(std::unique_ptr<net::Channel> fresh) {
-  state_->channel->resume(std::move(fresh));
-}
-
 const ProcContext& Proc::context() const {
   return state_->context;
 }

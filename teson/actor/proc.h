@@ -20,8 +20,7 @@
 
 namespace teson::actor {
 
-/// Where a process stands in the mesh it was started for. An actor that is spawned in a ProcView
-/// gets its place in that view.
+/// Where a process stands in the mesh it was started for.
 struct ProcContext : MeshPlace {
   /// 0: the first process of this rank; each replacement counts one up.
   std::uint64_t incarnation = 0;
@@ -75,9 +74,8 @@ class Proc final : public Hosting {
   void serve(F factory, ActorOptions options = {}) {
     using Arguments = typename detail::SpawnArguments<T>::type;
     using Made = Result<std::unique_ptr<detail::Behaviour>>;
-    auto make = [factory = std::move(factory), own = context()](std::span<const std::byte> bytes,
-                                                                const MeshPlace& place) -> Made {
-      const ProcContext context{place, own.incarnation, own.mesh};
+    auto make = [factory = std::move(factory),
+                 context = context()](std::span<const std::byte> bytes) -> Made {
       TESON_TRY(auto arguments, net::decode<Arguments>(bytes));
       Result<std::unique_ptr<T>> made = std::apply(
           [&](auto&... args) { return factory(context, std::move(args)...); }, arguments);
@@ -97,7 +95,6 @@ class Proc final : public Hosting {
   /// Called once on the I/O thread when wait() would return; at once if it would now. Must be
   /// short.
   void on_stop(std::function<void(StopReason)> function);
-  using Hosting::stop;
 
  private:
   friend class DynamicActors;
@@ -107,10 +104,7 @@ class Proc final : public Hosting {
   /// A process that serves an owner over a channel of `loop`, and lives on without it. `heartbeat`:
   /// the owner's, of which it may miss a few. `dial`: how to reach the owner again.
   static std::unique_ptr<Proc> over(net::Loop& loop, std::unique_ptr<net::Channel> channel,
-                                    std::optional<net::Dial> dial, std::uint64_t self,
-                                    Duration heartbeat);
-  /// Loop's thread: the owner has reconnected, which it does where there is no `dial`.
-  void resume(std::unique_ptr<net::Channel> fresh);
+                                    net::Dial dial, std::uint64_t self, Duration heartbeat);
   /// As if the owner had asked.
   void stop();
   detail::Node& node() override;

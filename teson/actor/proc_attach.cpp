@@ -39,13 +39,12 @@ Result<void> follow_parent(std::int64_t parent, std::int64_t death_signal) {
 
 net::ChannelOptions channel_options(const detail::Inheritance& inherited, bool resumes) {
   const ProcTicket& ticket = inherited.ticket;
-  const auto role = inherited.parent == 0 ? detail::LinkRole::guest : detail::LinkRole::proc;
   net::ChannelOptions options;
   options.payload_bytes_max = detail::message_bytes_max;
   options.resumable = ticket.socket < 0;  // an inherited one ends with the parent
   options.handshake =
       detail::handshake_options(ticket.secret, detail::LinkHello{.wire = detail::wire_hash(),
-                                                                 .role = role,
+                                                                 .role = detail::LinkRole::proc,
                                                                  .proc = ticket.welcome.proc,
                                                                  .pid = own_pid(),
                                                                  .host = host_name(),
@@ -83,8 +82,7 @@ Result<std::unique_ptr<Proc>> Proc::attach(AttachOptions options) {
     return fail(ErrorKind::invalid,
                 "the owner was built from another version of this library: rebuild both programs");
   }
-  const bool is_guest = inherited.parent == 0;
-  if (!is_guest) TESON_TRY_VOID(follow_parent(inherited.parent, inherited.death_signal));
+  TESON_TRY_VOID(follow_parent(inherited.parent, inherited.death_signal));
   if (ticket.needs_certificates) {
     TESON_TRY(const auto tls, net::Tls::from_environment());
     if (!tls) {
@@ -113,14 +111,11 @@ Result<std::unique_ptr<Proc>> Proc::attach(AttachOptions options) {
   state->own_loop = std::move(loop);
   state->set_heartbeat(Duration(static_cast<std::int64_t>(ticket.welcome.heartbeat_ns)));
   state->orphan_grace = Duration(static_cast<std::int64_t>(ticket.welcome.orphan_grace_ns));
-  std::unique_ptr<Proc> proc(new Proc(std::move(state)));
-  if (is_guest) TESON_TRY_VOID(proc->state_->wait_admission(until));
-  return proc;
+  return std::unique_ptr<Proc>(new Proc(std::move(state)));
 }
 
 std::unique_ptr<Proc> Proc::over(net::Loop& loop, std::unique_ptr<net::Channel> channel,
-                                 std::optional<net::Dial> dial, std::uint64_t self,
-                                 Duration heartbeat) {
+                                 net::Dial dial, std::uint64_t self, Duration heartbeat) {
   auto state = std::make_shared<State>(loop, std::move(channel), std::move(dial), self,
                                        ProcContext{}, AttachOptions{});
   state->set_heartbeat(heartbeat);

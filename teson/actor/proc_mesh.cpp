@@ -23,13 +23,6 @@ ProcMesh::~ProcMesh() {
 const Shape& ProcMesh::shape() const {
   return state_->shape();
 }
-const Region& ProcMesh::region() const {
-  return state_->region();
-}
-std::string ProcMesh::ticket(std::size_t rank) const {
-  const auto proc = state_->proc(rank);
-  return proc ? proc->guest_ticket() : "";
-}
 pid_t ProcMesh::pid(std::size_t rank) const {
   const auto proc = state_->proc(rank);
   return proc ? proc->pid() : 0;
@@ -65,10 +58,6 @@ Result<void> ProcMesh::kill(std::size_t rank, int signal) {
 Result<void> ProcMesh::replace(std::size_t rank, std::size_t count) {
   return state_->replace(rank, count);
 }
-void ProcMesh::replace_after(std::size_t rank, Duration delay,
-                             std::function<void(const Result<void>&)> done) {
-  state_->replace_after(rank, delay, std::move(done));
-}
 Result<void> ProcMesh::move(std::size_t rank, std::size_t count) {
   return state_->move(rank, count);
 }
@@ -94,8 +83,8 @@ void ProcMesh::stop() {
   state_->stop();
 }
 
-detail::Targets ProcView::spawn(detail::SpawnRequest request, std::string arguments) const {
-  return state_->spawn(std::move(request), std::move(arguments), region_);
+detail::Targets ProcMesh::spawn(detail::SpawnRequest request, std::string arguments) const {
+  return state_->spawn(std::move(request), std::move(arguments));
 }
 
 }  // namespace teson::actor

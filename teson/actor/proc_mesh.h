@@ -13,53 +13,30 @@
 #include "teson/actor/proc_options.h"
 #include "teson/actor/restart_budget.h"
 #include "teson/actor/shape.h"
-#include "teson/actor/sliceable.h"
-#include "teson/actor/supervision.h"
 #include "teson/base/error.h"
 
 namespace teson::actor {
 
-/// A part of a ProcMesh, or another arrangement of it. It is a copyable handle that owns no
-/// process. Threads: any.
-class ProcView : public Sliceable<ProcView> {
- public:
-  const Region& region() const { return region_; }
-  ProcView through(Region part) const { return {state_, std::move(part)}; }
-
-  /// Works like ProcMesh::spawn. The actors see the ranks and the shape of this view.
-  template <typename T, typename... Args>
-  ActorMesh<T> spawn(const std::string& name, const Args&... args) const {
-    std::string bytes;
-    detail::encode_arguments<typename detail::SpawnArguments<T>::type>(bytes, args...);
-    return ActorMesh<T>(spawn(detail::spawn_request<T>(name), std::move(bytes)));
-  }
-
- private:
-  friend class ProcMesh;
-  ProcView(std::shared_ptr<detail::MeshState> state, Region region)
-      : state_(std::move(state)), region_(std::move(region)) {}
-  detail::Targets spawn(detail::SpawnRequest request, std::string arguments) const;
-
-  std::shared_ptr<detail::MeshState> state_;
-  Region region_;
+/// How ProcMesh::supervise keeps a mesh alive.
+struct Supervision {
+  RestartPolicy restarts{};  ///< of each rank
+  /// Every death that was not asked for, before anything is done about it. Called on the System's
+  /// supervision thread; may be empty.
+  std::function<void(const ProcExit&)> on_exit{};
 };
 
 /// Processes that this process has started and owns, one a rank of a shape. Owner: whoever holds
 /// it; the destructor stops them as stop() does, so none is left. It must go before its System.
 /// Threads: any, except that stop, replace and the destructor must not run in callbacks on the I/O
 /// thread.
-class ProcMesh : public Sliceable<ProcMesh, ProcView> {
+class ProcMesh {
  public:
   ProcMesh(ProcMesh&&) noexcept;
   ProcMesh& operator=(ProcMesh&&) noexcept;
   ~ProcMesh();
 
   const Shape& shape() const;
-  const Region& region() const;
-  ProcView through(Region part) const { return {state_, std::move(part)}; }
-  /// Returns the value of TESON_PROC for a rank of System::expect_procs, and "" for other meshes.
-  /// It contains the job's secret and admits one process; replace issues a new one.
-  std::string ticket(std::size_t rank) const;
+  std::size_t size() const { return shape().ranks(); }
   pid_t pid(std::size_t rank) const;
   /// Returns the number of the rank's present process in its System, as in ActorRef::proc.
   std::uint64_t proc(std::size_t rank) const;
@@ -74,7 +51,9 @@ class ProcMesh : public Sliceable<ProcMesh, ProcView> {
   /// does on_actor_failure). What was spawned is spawned again in processes that replace others.
   template <typename T, typename... Args>
   ActorMesh<T> spawn(const std::string& name, const Args&... args) const {
-    return through(region()).template spawn<T>(name, args...);
+    std::string bytes;
+    detail::encode_arguments<typename detail::SpawnArguments<T>::type>(bytes, args...);
+    return ActorMesh<T>(spawn(detail::spawn_request<T>(name), std::move(bytes)));
   }
 
   /// Waits until so many processes have attached and live; without a number, all. One that has
@@ -103,10 +82,6 @@ class ProcMesh : public Sliceable<ProcMesh, ProcView> {
   /// With `count`, the same for so many ranks from `rank` on. Where hosts have no room for all of
   /// them, none is started.
   Result<void> replace(std::size_t rank, std::size_t count = 1);
-  /// Replaces a dead rank after a delay, then calls `done`, both on the supervision thread. Neither
-  /// happens if the rank is alive by then or the mesh has stopped. A second call cancels the first.
-  void replace_after(std::size_t rank, Duration delay,
-                     std::function<void(const Result<void>&)> done = {});
   /// Starts new processes for so many ranks on other hosts, which have room and are not avoided
   /// (System::avoid_host). They take the ranks' places in the mesh, and their actors are spawned
   /// again. The old processes run on, until they end or kill_left is called; on_failure tells their
@@ -135,6 +110,7 @@ class ProcMesh : public Sliceable<ProcMesh, ProcView> {
  private:
   friend class detail::MeshState;
   explicit ProcMesh(std::shared_ptr<detail::MeshState> state);
+  detail::Targets spawn(detail::SpawnRequest request, std::string arguments) const;
 
   std::shared_ptr<detail::MeshState> state_;
 };

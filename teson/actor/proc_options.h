@@ -34,7 +34,6 @@ struct ProcOptions {
       environment{};  ///< added to the inherited one
   std::function<std::filesystem::path(const ProcPlace&)>
       log_file{};  ///< output and errors, appended; empty: inherited
-  std::filesystem::path working_folder{};
 
   /// From the start to Proc::attach; a process that has not attached by then is killed.
   Duration attach_deadline = std::chrono::seconds(60);

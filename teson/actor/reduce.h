@@ -7,7 +7,6 @@
 #include <vector>
 
 #include "teson/actor/call.h"
-#include "teson/actor/fold.h"
 #include "teson/base/error.h"
 
 namespace teson::actor {
@@ -19,10 +18,6 @@ namespace teson::actor {
 ///
 /// If one rank fails there is no value, and the error names every rank that failed.
 
-#ifdef TESON_REDUCE_WITH_RANKS  // See docs/reference/compatibility.md.
-using with_ranks::Count;
-using with_ranks::Sum;
-#else
 /// Adds with +, in the order of the ranks: a floating-point sum has the same bits whichever rank
 /// was faster.
 struct Sum {
@@ -42,7 +37,6 @@ struct Count {
     return replies.size();
   }
 };
-#endif
 
 namespace detail {
 
@@ -70,16 +64,6 @@ auto reduce(std::vector<Result<R>> replies, const Operation& operation)
     -> Result<decltype(operation(std::move(replies)))> {
   if (auto failure = failure_of(replies)) return Failure(std::move(*failure));
   return operation(std::move(replies));
-}
-
-template <typename R, typename Value = decltype(detail::take_value(std::declval<Result<R>&>()))>
-Result<Reduced<Value>> first_value(Stream<R> stream) {
-  std::vector<Result<void>> failures(stream.size());
-  while (auto one = stream.next()) {
-    if (one->reply) return Reduced<Value>{detail::take_value(one->reply), {one->rank}};
-    failures[one->rank] = Failure(one->reply.error());
-  }
-  return Failure(*failure_of(failures));
 }
 
 }  // namespace detail

@@ -1,5 +1,6 @@
 #include "teson/actor/region.h"
 
+#include <algorithm>
 #include <span>
 #include <utility>
 
@@ -32,46 +33,6 @@ std::vector<RegionDimension> with_strides(std::span<const Dimension> parts, std:
     stride *= size;
   }
   return strided;
-}
-
-std::string describe_parts(std::span<const Dimension> parts) {
-  if (parts.empty()) return "no parts";
-  if (parts.size() > dimensions_max) return fmt::format("{} parts", parts.size());
-  std::string text;
-  for (const auto& [name, size] : parts) {
-    text += fmt::format("{}{}={}", text.empty() ? "" : ", ", name,
-                        size == 0 ? "?" : std::to_string(size));
-  }
-  return text;
-}
-
-/// Fills in the size that was left out.
-Result<void> complete(std::span<Dimension> parts, std::uint64_t whole) {
-  if (parts.empty()) return fail(ErrorKind::invalid, "at least one part is needed");
-  Dimension* open = nullptr;
-  std::uint64_t product = 1;
-  for (auto& part : parts) {
-    if (part.size == 0) {
-      if (open != nullptr) {
-        return fail(ErrorKind::invalid, "one size can be left out, not those of both '{}' and '{}'",
-                    open->name, part.name);
-      }
-      open = &part;
-      continue;
-    }
-    if (part.size > whole / product) {
-      return fail(ErrorKind::invalid, "the sizes multiply to more than the {} there are", whole);
-    }
-    product *= part.size;
-  }
-  if (open == nullptr && product != whole) {
-    return fail(ErrorKind::invalid, "the sizes multiply to {}, expected {}", product, whole);
-  }
-  if (whole % product != 0) {
-    return fail(ErrorKind::invalid, "{} is not a multiple of the sizes given ({})", whole, product);
-  }
-  if (open != nullptr) open->size = whole / product;
-  return {};
 }
 
 /// That one step along each dimension passes over all that the ones inside span, up to ranks_max.
@@ -118,17 +79,13 @@ Result<Region> Region::make(RegionLayout layout) {
   return region;
 }
 
-Result<std::size_t> Region::find(std::string_view dimension) const {
-  for (std::size_t i = 0; i < layout_.dimensions.size(); ++i) {
-    if (layout_.dimensions[i].name == dimension) return i;
-  }
-  return fail(ErrorKind::invalid, "no dimension '{}' in the mesh ({})", dimension,
-              shape().describe());
-}
-
 Result<Region> Region::at(std::string_view dimension, std::uint64_t index) const {
-  TESON_TRY(const std::size_t place, find(dimension));
-  const auto& [name, size, stride] = layout_.dimensions[place];
+  const auto found = std::ranges::find(layout_.dimensions, dimension, &RegionDimension::name);
+  if (found == layout_.dimensions.end()) {
+    return fail(ErrorKind::invalid, "no dimension '{}' in the mesh ({})", dimension,
+                shape().describe());
+  }
+  const auto& [name, size, stride] = *found;
   if (index >= size) {
     return fail(ErrorKind::invalid,
                 "index {} is outside dimension '{}' of the mesh ({}); it must be below "
@@ -138,74 +95,8 @@ Result<Region> Region::at(std::string_view dimension, std::uint64_t index) const
   Region region = *this;
   region.layout_.offset += index * stride;
   region.layout_.dimensions.erase(region.layout_.dimensions.begin() +
-                                  static_cast<std::ptrdiff_t>(place));
+                                  (found - layout_.dimensions.begin()));
   return region;
-}
-
-Result<Region> Region::slice(std::string_view dimension, std::uint64_t begin, std::uint64_t end,
-                             std::uint64_t step) const {
-  TESON_TRY(const std::size_t place, find(dimension));
-  const auto refuse = [&](std::string_view why) {
-    return fail(ErrorKind::invalid, "slicing '{}' from {} to {} by {} in the mesh ({}): {}",
-                dimension, begin, end, step, shape().describe(), why);
-  };
-  const std::uint64_t size = layout_.dimensions[place].size;
-  if (step == 0) return refuse("the step must be at least 1");
-  if (end > size) return refuse(fmt::format("outside the dimension, which ends at {}", size));
-  if (begin >= end) return refuse("it would be empty; the end must lie after the begin");
-
-  Region region = *this;
-  auto& sliced = region.layout_.dimensions[place];
-  region.layout_.offset += begin * sliced.stride;
-  sliced.size = (end - begin - 1) / step + 1;
-  // A step past the end may be of any size: only where two elements remain does it lie inside.
-  sliced.stride = sliced.size == 1 ? 0 : sliced.stride * step;
-  return region;
-}
-
-Result<Region> Region::split(std::string_view dimension, std::vector<Dimension> parts) const {
-  TESON_TRY(const std::size_t place, find(dimension));
-  const std::string request = fmt::format("splitting '{}' into {} in the mesh ({})", dimension,
-                                          describe_parts(parts), shape().describe());
-  const auto& [name, size, stride] = layout_.dimensions[place];
-  if (auto completed = complete(parts, size); !completed) {
-    return fail(completed.error().in(request));
-  }
-  const auto strided = with_strides(parts, stride);
-  RegionLayout layout = layout_;
-  const auto where =
-      layout.dimensions.erase(layout.dimensions.begin() + static_cast<std::ptrdiff_t>(place));
-  layout.dimensions.insert(where, strided.begin(), strided.end());
-  return make(std::move(layout)).map_error([&](const Error& error) { return error.in(request); });
-}
-
-Result<Region> Region::flatten(std::string name) const {
-  const std::string request = fmt::format("flattening the mesh ({}) to '{}'", describe(), name);
-  RegionDimension flat{std::move(name)};
-  for (std::size_t i = layout_.dimensions.size(); i-- > 0;) {
-    const auto& dimension = layout_.dimensions[i];
-    if (dimension.size == 1) continue;
-    if (flat.size == 1) flat.stride = dimension.stride;
-    if (dimension.stride != flat.size * flat.stride) {
-      return fail(ErrorKind::invalid,
-                  "{}: its ranks are not evenly spaced; a step along '{}' is {}, "
-                  "expected {}",
-                  request, dimension.name, dimension.stride, flat.size * flat.stride);
-    }
-    flat.size *= dimension.size;
-  }
-  return make({layout_.offset, {std::move(flat)}}).map_error([&](const Error& error) {
-    return error.in(request);
-  });
-}
-
-Result<Region> Region::rename(std::string_view from, std::string to) const {
-  TESON_TRY(const std::size_t place, find(from));
-  const std::string request =
-      fmt::format("renaming '{}' to '{}' in the mesh ({})", from, to, shape().describe());
-  RegionLayout layout = layout_;
-  layout.dimensions[place].name = std::move(to);
-  return make(std::move(layout)).map_error([&](const Error& error) { return error.in(request); });
 }
 
 Shape Region::shape() const {
@@ -245,54 +136,11 @@ std::optional<std::size_t> Region::index_of(std::size_t rank) const {
   return element;
 }
 
-std::vector<std::size_t> Region::coordinates(std::size_t element) const {
-  TESON_CHECK(element < ranks(), element, ranks());
-  std::vector<std::size_t> found(layout_.dimensions.size());
-  for (std::size_t i = found.size(); i-- > 0;) {
-    found[i] = element % layout_.dimensions[i].size;
-    element /= layout_.dimensions[i].size;
-  }
-  return found;
-}
-
-Result<std::size_t> Region::coordinate(std::size_t element, std::string_view dimension) const {
-  TESON_TRY(const std::size_t place, find(dimension));
-  return coordinates(element)[place];
-}
-
-Result<std::size_t> Region::index(const std::vector<std::size_t>& coordinates) const {
-  if (coordinates.size() != layout_.dimensions.size()) {
-    return fail(ErrorKind::invalid, "{} coordinates for the {} dimensions of the mesh ({})",
-                coordinates.size(), layout_.dimensions.size(), shape().describe());
-  }
-  std::size_t element = 0;
-  for (std::size_t i = 0; i < coordinates.size(); ++i) {
-    const auto& [name, size, stride] = layout_.dimensions[i];
-    if (coordinates[i] >= size) {
-      return fail(ErrorKind::invalid,
-                  "coordinate {} is outside dimension '{}' of the mesh ({}); it must "
-                  "be below {}",
-                  coordinates[i], name, shape().describe(), size);
-    }
-    element = element * size + coordinates[i];
-  }
-  return element;
-}
-
 std::vector<std::size_t> Region::ranks_list() const {
   std::vector<std::size_t> list(ranks());
   for (std::size_t element = 0; element < list.size(); ++element)
     list[element] = rank_at(element);
   return list;
-}
-
-std::string Region::describe() const {
-  std::string text;
-  for (const auto& [name, size, stride] : layout_.dimensions) {
-    text += fmt::format("{}={}", name, size);
-    text += size == 1 ? ", " : fmt::format(" every {}, ", stride);
-  }
-  return text + fmt::format("from rank {}", layout_.offset);
 }
 
 }  // namespace teson::actor

@@ -27,9 +27,6 @@ struct RestartPolicy {
 class RestartBudget {
  public:
   explicit RestartBudget(RestartPolicy policy) : policy_(policy) {}
-  /// The clock must outlive the budget.
-  RestartBudget(RestartPolicy policy, const ClockInterface& clock)
-      : policy_(policy), clock_(&clock) {}
 
   /// A rank has died: how long to wait before the restart, which is counted as of now. Nothing: the
   /// budget is spent, give up and say so.
@@ -38,11 +35,9 @@ class RestartBudget {
   std::size_t used(std::size_t rank);
 
  private:
-  Instant now() const { return clock_ != nullptr ? clock_->now() : teson::now(); }
   std::deque<Instant>& recent(std::size_t rank);
 
   RestartPolicy policy_;
-  const ClockInterface* clock_ = nullptr;
   std::map<std::size_t, std::deque<Instant>>
       restarts_;  ///< per rank, at most restarts_max instants
   std::uint64_t draws_ = 0;

@@ -8,12 +8,6 @@
 
 namespace teson::actor {
 
-Result<Shape> Shape::make(std::vector<Dimension> list) {
-  Shape shape(std::move(list));
-  TESON_TRY_VOID(shape.validate());
-  return shape;
-}
-
 Result<void> Shape::validate() const {
   if (dimensions.size() > dimensions_max) {
     return fail(ErrorKind::invalid, fmt::format("{} dimensions in a mesh, at most {} are allowed",
@@ -62,20 +56,6 @@ Result<std::size_t> Shape::coordinate(std::size_t rank, std::string_view dimensi
   }
   return fail(ErrorKind::invalid,
               fmt::format("no dimension '{}' in the mesh ({})", dimension, describe()));
-}
-
-Result<std::vector<std::size_t>> Shape::slice(std::string_view dimension, std::size_t index) const {
-  std::vector<std::size_t> found;
-  for (std::size_t rank = 0; rank < ranks(); ++rank) {
-    TESON_TRY(const std::size_t at, coordinate(rank, dimension));
-    if (at == index) found.push_back(rank);
-  }
-  if (found.empty()) {
-    return fail(ErrorKind::invalid,
-                fmt::format("index {} is outside dimension '{}' of the mesh ({})", index, dimension,
-                            describe()));
-  }
-  return found;
 }
 
 std::string Shape::describe() const {

@@ -24,7 +24,7 @@ inline constexpr std::size_t dimensions_max = 32;
 
 /// The named dimensions of a mesh, outermost first: `Shape{{"replica", 4}, {"shard", 2}}` has 8
 /// ranks, rank 5 is replica 2, shard 1. A plain value: dense and row-major. For a part of a mesh,
-/// or another view of it, see Region.
+/// see Region.
 struct Shape {
   std::vector<Dimension> dimensions;
 
@@ -32,8 +32,6 @@ struct Shape {
   Shape(std::initializer_list<Dimension> list) : dimensions(list) {}
   explicit Shape(std::vector<Dimension> list) : dimensions(std::move(list)) {}
 
-  /// A shape from sizes that the program did not choose itself. Errors as of validate().
-  static Result<Shape> make(std::vector<Dimension> list);
   /// `invalid`, saying what is wrong, unless there are at most dimensions_max dimensions, each with
   /// a name of its own and a size of at least 1, and at most ranks_max ranks. The functions below
   /// are for shapes that pass.
@@ -46,8 +44,6 @@ struct Shape {
   /// Where it lies along one dimension. `invalid`, naming those there are, if there is none of that
   /// name.
   Result<std::size_t> coordinate(std::size_t rank, std::string_view dimension) const;
-  /// The ranks whose coordinate along `dimension` is `index`, in order.
-  Result<std::vector<std::size_t>> slice(std::string_view dimension, std::size_t index) const;
   /// "replica=4, shard=2"; "no dimensions" where there are none.
   std::string describe() const;
 

@@ -110,16 +110,7 @@ Result<net::Address> System::listen(const ListenOptions& options) {
 Result<HostMesh> System::wait_hosts(std::size_t count, Instant deadline) {
   TESON_TRY(auto links, runtime_->hosts.wait(count, deadline));
   links.resize(count);
-  return HostMesh(*this, std::move(links), count == 0 ? Region() : Region(Shape{{"host", count}}));
-}
-
-Result<void> System::connect_host(const net::Address& address, const std::string& secret,
-                                  Instant deadline, std::shared_ptr<net::Tls> tls) {
-  return runtime_->hosts.connect(address, secret, deadline, std::move(tls));
-}
-
-Result<ProcMesh> System::expect_procs(const Shape& shape, ProcOptions options) {
-  return detail::MeshState::make(*runtime_, shape, std::move(options), {.guests = true});
+  return HostMesh(*this, std::move(links), Shape{{"host", count}});
 }
 
 bool System::avoid_host(const std::string& name) {
@@ -167,33 +158,25 @@ Result<ProcMesh> Host::spawn_procs(const Shape& shape, ProcOptions options) {
 
 HostMesh HostMesh::of(const std::vector<Host>& hosts, const Shape& shape) {
   TESON_CHECK(hosts.size() == shape.ranks(), hosts.size(), shape.ranks());
-  HostMesh mesh(*hosts.at(0).system_, {}, Region(shape));
+  HostMesh mesh(*hosts.at(0).system_, {}, shape);
   for (const Host& host : hosts)
     mesh.hosts_.push_back(host.link_);
   return mesh;
 }
 
 Host HostMesh::host(std::size_t rank) const {
-  return {*system_, hosts_.at(rank < size() ? region_.rank_at(rank) : hosts_.size())};
-}
-
-std::vector<std::shared_ptr<detail::HostLink>> HostMesh::selected() const {
-  std::vector<std::shared_ptr<detail::HostLink>> links;
-  for (std::size_t rank = 0; rank < size(); ++rank)
-    links.push_back(hosts_.at(region_.rank_at(rank)));
-  return links;
+  return {*system_, hosts_.at(rank)};
 }
 
 Result<ProcMesh> HostMesh::spawn_procs(const Shape& per_host, ProcOptions options) const {
-  Shape shape = hosts_.empty() ? Shape{{"host", 0}} : region_.shape();
+  Shape shape = shape_;
   append(shape.dimensions, per_host.dimensions);
-  return detail::MeshState::make(*system_->runtime_, shape, std::move(options),
-                                 {.hosts = selected()});
+  return detail::MeshState::make(*system_->runtime_, shape, std::move(options), {.hosts = hosts_});
 }
 
 Result<ProcMesh> HostMesh::spread_procs(const Shape& shape, ProcOptions options) const {
   TESON_TRY_VOID(shape.validate());
-  detail::Placement placement{.hosts = selected(), .keeps_room = true};
+  detail::Placement placement{.hosts = hosts_, .keeps_room = true};
   const std::size_t rows = shape.dimensions.front().size;
   if (options.ranks_together == 0 || shape.ranks() / rows % options.ranks_together != 0)
     return fail(ErrorKind::invalid, "ranks_together must divide the ranks of a row");

@@ -47,8 +47,6 @@ struct SystemOptions {
   /// A host's agent is gone, and with it the host's processes, whose owners are told too; called
   /// on the supervision thread, once a host. Empty: it is logged.
   std::function<void(const std::string& why)> on_host_lost;
-  /// Has no effect (docs/reference/compatibility.md).
-  std::size_t relay_bytes_min = std::size_t{64} << 10;
   /// What starts the processes of this_host. Null: the operating system.
   std::shared_ptr<detail::Launcher> launcher;
   std::string host_heartbeat_advice{};  ///< ProcOptions::heartbeat_advice, for host agents
@@ -112,13 +110,6 @@ class System final : public Hosting {
   /// The hosts that have joined and may be used, in the order of their joining, once there are so
   /// many. `timed_out`, with how many there are.
   Result<HostMesh> wait_hosts(std::size_t count, Instant deadline);
-  /// Connects to an agent that listens (`teson host --listen`). The host is usable at once, without
-  /// ListenOptions::on_joined. Its processes still attach at the address given to listen.
-  Result<void> connect_host(const net::Address& address, const std::string& secret,
-                            Instant deadline, std::shared_ptr<net::Tls> tls = {});
-  /// Returns a mesh whose processes an external launcher starts (srun, mpiexec, a pod), each with
-  /// ProcMesh::ticket in TESON_PROC. `invalid` before listen.
-  Result<ProcMesh> expect_procs(const Shape& shape, ProcOptions options);
   /// From now on HostMesh::spread_procs and its replacements take this machine only if no other has
   /// room. Whether that is new.
   bool avoid_host(const std::string& name);
@@ -196,14 +187,12 @@ class Host {
 };
 
 /// Machines whose agents have joined. A light handle, as Host.
-class HostMesh : public Sliceable<HostMesh> {
+class HostMesh {
  public:
   /// Arranges hosts with agents, one for each rank of `shape`. A host may appear more than once.
   static HostMesh of(const std::vector<Host>& hosts, const Shape& shape);
 
-  std::size_t size() const { return hosts_.empty() ? 0 : region_.ranks(); }
-  const Region& region() const { return region_; }
-  HostMesh through(Region part) const { return {*system_, hosts_, std::move(part)}; }
+  std::size_t size() const { return hosts_.size(); }
   Host host(std::size_t rank) const;
 
   /// Starts so many processes on every host. The mesh has the dimension "host", then those of
@@ -217,13 +206,11 @@ class HostMesh : public Sliceable<HostMesh> {
 
  private:
   friend class System;
-  HostMesh(System& system, std::vector<std::shared_ptr<detail::HostLink>> hosts, Region region)
-      : system_(&system), hosts_(std::move(hosts)), region_(std::move(region)) {}
-  /// Returns the hosts of the region.
-  std::vector<std::shared_ptr<detail::HostLink>> selected() const;
+  HostMesh(System& system, std::vector<std::shared_ptr<detail::HostLink>> hosts, Shape shape)
+      : system_(&system), hosts_(std::move(hosts)), shape_(std::move(shape)) {}
   System* system_;
   std::vector<std::shared_ptr<detail::HostLink>> hosts_;
-  Region region_;
+  Shape shape_;
 };
 
 Host this_host(System& system);

@@ -15,28 +15,6 @@ Instant now();
 /// Nanoseconds since 1970, for records that people read and for hosts that have no clock in common.
 std::int64_t wall_ns();
 
-/// A replaceable source of time, for actor::RestartBudget.
-class ClockInterface {
- public:
-  virtual ~ClockInterface() = default;
-  virtual Instant now() const = 0;
-  virtual std::int64_t wall_ns() const = 0;
-};
-class SystemClock final : public ClockInterface {
- public:
-  Instant now() const override { return teson::now(); }
-  std::int64_t wall_ns() const override { return teson::wall_ns(); }
-};
-class ManualClock final : public ClockInterface {
- public:
-  Instant now() const override { return now_; }
-  std::int64_t wall_ns() const override { return now_.time_since_epoch().count(); }
-  void advance(Duration by) { now_ += by; }
-
- private:
-  Instant now_{};
-};
-
 inline double to_ms(Duration duration) {
   return std::chrono::duration<double, std::milli>(duration).count();
 }

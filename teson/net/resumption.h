@@ -21,7 +21,6 @@ class Resumption {
   /// `dial`: how to reach the peer; nothing: the peer dials.
   explicit Resumption(Loop& loop, std::optional<Dial> dial = {})
       : loop_(loop), dial_(std::move(dial)) {}
-  void set_dial(Dial dial) { dial_ = std::move(dial); }
 
   /// The channel is cut. It is closed if that lasts, or if nobody listens at its peer's address any
   /// more.

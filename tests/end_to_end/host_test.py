@@ -103,17 +103,6 @@ def an_agent_without_an_owner_says_so_once_and_waits(case):
         assert agent.returncode == 130
 
 
-def an_agent_listens_for_owners(case):
-    path = case.folder / "agent"
-    with subprocess.Popen([TESON, "host", "--listen", f"unix:{path}"], stdout=subprocess.PIPE, text=True) as agent:
-        line = agent.stdout.readline()
-        listened = path.is_socket()
-        agent.send_signal(signal.SIGINT)
-        agent.communicate(timeout=60)
-    assert line == f"teson host: waiting for an owner at unix:{path}\n", line
-    assert listened and not path.exists() and agent.returncode == 130
-
-
 def partial_tls_settings_stop_an_agent(case):
     done = subprocess.run([TESON, "host", "--join", case.folder], env={**os.environ, "TESON_TLS_CERT": "agent.crt"},
                           capture_output=True, text=True, timeout=60, check=False)
@@ -129,4 +118,4 @@ def what_is_asked_for_must_make_sense(case):
 if __name__ == "__main__":
     main(strangers_are_dropped_and_cost_nothing, nobody_is_waited_for_without_a_secret_where_strangers_could_come,
          a_socket_file_is_for_its_user_alone_and_goes_with_the_owner, an_agent_without_an_owner_says_so_once_and_waits,
-         an_agent_listens_for_owners, partial_tls_settings_stop_an_agent, what_is_asked_for_must_make_sense)
+         partial_tls_settings_stop_an_agent, what_is_asked_for_must_make_sense)

@@ -23,15 +23,7 @@ pytestmark = pytest.mark.soak
 
 EXAMPLES = SOURCE / "examples/python"
 GRPO = EXAMPLES / "grpo.py"
-# It has three meshes, which restart separately.
-RELEASED_GRPO = SOURCE / "tests/releases/d91eebb/examples/python/grpo.py"
-# It broadcasts with torch.distributed, so all its ranks restart together.
-COLLECTIVE_GRPO = SOURCE / "tests/releases/9879aa4a/examples/python/grpo.py"
-VICTIMS = {
-    GRPO: ["generator-0", "generator-1", "evaluator"],
-    RELEASED_GRPO: ["trainer", "generators", "evaluator"],
-    COLLECTIVE_GRPO: ["ranks"] * 2,
-}
+VICTIMS = ["generator-0", "generator-1", "evaluator"]
 # The emulated hosts have no names that Gloo could look up.
 GLOO = {"GLOO_SOCKET_IFNAME": "line", "RES_OPTIONS": "attempts:0"}
 dice = random.Random(SEED)
@@ -65,10 +57,9 @@ def rewards_of(text):
 def grpo_with_kills(case, *words, **how):
     run = start(case, *words, **how)
     marks = [f"step {step}:" for step in range(0, 70, 10)]
-    (victims,) = (VICTIMS[word] for word in words if word in VICTIMS)
-    kill_each(case, run, victims, marks)
+    kill_each(case, run, VICTIMS, marks)
     text = finish(case, run, seconds=300)
-    assert len(re.findall("^restarting", text, re.M)) == len(victims), text
+    assert len(re.findall("^restarting", text, re.M)) == len(VICTIMS), text
     return rewards_of(text)
 
 
@@ -98,17 +89,14 @@ def test_grpo_resumes_from_disk_after_its_main_program_is_killed(case):
 
 def test_grpo_across_network_namespaces(case):
     with Cluster(2, case.folder, apart=case.folder / "runs") as cluster:
-        how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh)}}
-        grpo_with_kills(
-            case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", RELEASED_GRPO, "1", **how
-        )
+        how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh), **GLOO}}
+        grpo_with_kills(case, "--hosts=n1,n2", "--listen=tcp:10.97.54.1:0", GRPO, "1", **how)
 
 
-@pytest.mark.parametrize("program", VICTIMS, ids=["current", "released", "collective"])
-def test_grpo_ends_with_the_same_reward_when_a_spare_replaces_a_host(case, program):
+def test_grpo_ends_with_the_same_reward_when_a_spare_replaces_a_host(case):
     with Cluster(3, case.folder) as cluster:
         how = {"prefix": cluster.on("login"), "env": {"TESON_SSH": str(cluster.ssh), **GLOO}}
-        words = "--hosts=n1,n2,n3", "--spares=1", "--listen=tcp:10.97.54.1:0", program
+        words = "--hosts=n1,n2,n3", "--spares=1", "--listen=tcp:10.97.54.1:0", GRPO
         undisturbed = undisturbed_rewards(case, *words, **how)
         run = start(case, *words, **how)
         wait_until(lambda: "step 30:" in run.text(), 600, run.text)
@@ -155,11 +143,10 @@ def test_a_host_that_is_cut_off_fails_its_calls_and_gets_no_new_procs(case):
     assert "rank 1 of 'probes' failed" in text and "['here', 'here']" in text, text
 
 
-@pytest.mark.parametrize("program", [GRPO, COLLECTIVE_GRPO], ids=["current", "collective"])
-def test_grpo_under_slurm(case, program):
+def test_grpo_under_slurm(case):
     with Slurm(2, case.folder) as slurm:
         how = {"prefix": slurm.prefix, "env": slurm.environment()}
-        grpo_with_kills(case, "--nodes=2", program, "2", **how)
+        grpo_with_kills(case, "--nodes=2", GRPO, "2", **how)
         wait_until(lambda: not slurm.run("squeue", "--noheader"), 60, lambda: "the nodes are kept")
 
 

@@ -1,4 +1,4 @@
-"""The stored runs and the configurations of each release, in tests/releases, still work."""
+"""The stored runs of the first three releases, in tests/releases, still work."""
 
 import ctypes
 import ctypes.util
@@ -10,7 +10,7 @@ import subprocess
 import tarfile
 
 import pytest
-from harness import SOURCE, TESON
+from harness import TESON
 from interpreter import PYTHON, needs_python, needs_transformers
 from released_runs import RELEASES, assert_same_steps, run, teson
 
@@ -136,19 +136,11 @@ def test_the_python_interface_of_each_release_is_still_there(case):
     run(case, PYTHON, RELEASES / "python_api.py", *records)
 
 
-def test_their_configurations_are_accepted(case):
-    configs = sorted(RELEASES.glob("*/configs/*.toml"))
-    assert len(configs) >= 13
-    for config in configs:
-        assert f'name = "{config.stem}"'.replace("_", "-") in teson(
-            case, "config", config
-        ).stdout.replace("_", "-")
-        if config.stem == "tiny":
-            sets = ["train.steps=2", "train.evaluate_every=50"]
-            run = case.train(config.parts[-3], config=config, sets=sets)
-            assert run.summary()["steps"] == 2
-            (warning,) = (line for line in run.text().splitlines() if "evaluate_every" in line)
-            assert "has no effect" in warning and "set checkpoint.every" in warning, warning
+def test_a_retired_key_of_a_stored_configuration_draws_a_warning(case):
+    done = case.train("run", sets=["train.steps=2", "train.evaluate_every=50"])
+    assert done.summary()["steps"] == 2
+    (warning,) = (line for line in done.text().splitlines() if "evaluate_every" in line)
+    assert "has no effect" in warning and "set checkpoint.every" in warning, warning
 
 
 def load(case, folder, module, step):
@@ -191,37 +183,6 @@ def test_a_lora_run_chats_exports_and_resumes(case):
     teson(case, "export", "runs/lora", "merged", "--merge")
     run(case, PYTHON, "-c", COMPARE, "export/adapter_model.safetensors", "merged/model.safetensors")
     resume_d91eebb(case, "lora")
-
-
-def copy_examples(case):
-    """As the release had them: release_copies_test.py says where they are kept."""
-    (case.folder / "examples/python").mkdir(parents=True)
-    for line in (RELEASES / "d91eebb/examples/SHA256SUMS").read_text().splitlines():
-        digest, name = line.split()
-        for path in (SOURCE / "examples" / name, *RELEASES.glob(f"*/examples/{name}")):
-            if path.exists() and hashlib.sha256(path.read_bytes()).hexdigest() == digest:
-                shutil.copy(path, case.folder / "examples" / name)
-
-
-@pytest.mark.soak
-def test_its_examples_of_training_work(case):
-    needs_python()
-    copy_examples(case)
-    # Guessing among three classes has a loss of 1.1, and among ten of 2.3.
-    assert float(run(case, PYTHON, "examples/python/one_call.py").stdout.split()[-1]) < 0.5
-    teson(case, "train", "examples/python/digits.toml")
-    assert json.loads((case.folder / "runs/digits/summary.json").read_text())["loss_last"] < 1
-
-
-@pytest.mark.soak
-def test_its_examples_of_actors_work(case):
-    needs_python()
-    copy_examples(case)
-    assert "[110, 111, 12, 13]" in run(case, PYTHON, "examples/python/hello_actors.py").stdout
-    # Guessing is right one time in ten.
-    for name, measure in (("grpo", "held-out reward"), ("train_and_evaluate", "accuracy")):
-        said = run(case, PYTHON, f"examples/python/{name}.py").stdout
-        assert float(re.findall(rf"{measure} (\d\.\d+)", said)[-1]) > 0.6, said
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@
 #include <utility>
 
 #include "teson/actor/endpoints.h"
-#include "teson/actor/port.h"
+#include "teson/actor/internal/deferred_reply.h"
 #include "teson/base/error.h"
 #include "teson/net/codec.h"
 
@@ -24,7 +24,7 @@ namespace teson::actor::detail {
 struct Handled {
   bool refused = false;        ///< the message does not fit the endpoint, no handler has run
   std::optional<Error> error;  ///< of the handler, or of the message
-  /// Set if the endpoint answers through a port.
+  /// Set if the endpoint answers later, as those of DynamicActors may.
   std::shared_ptr<DeferredReply> deferred{};
   /// The port has told the caller of the error, so the actor lives on.
   bool reported = false;
@@ -71,23 +71,13 @@ template <typename T, auto Method>
 Handled invoke(T& actor, std::span<const std::byte> bytes, net::PayloadWriter& reply) {
   auto arguments = net::decode<typename MethodTraits<decltype(Method)>::Arguments>(bytes);
   if (!arguments) return {.refused = true, .error = std::move(arguments).error()};
-  if constexpr (MethodTraits<decltype(Method)>::answers_later) {
-    Handled handled{.deferred = std::make_shared<DeferredReply>()};
-    const auto call = [&](auto&... args) {
-      (actor.*Method)(std::move(args)..., Port<ReplyOf<Method>>(handled.deferred));
-    };
-    if (auto ran = guarded([&] { std::apply(call, *arguments); }); !ran)
-      handled.error = ran.error();
-    return handled;
-  } else {
-    const Result<ReplyOf<Method>> result = guarded([&] {
-      return std::apply([&](auto&... args) { return (actor.*Method)(std::move(args)...); },
-                        *arguments);
-    });
-    net::encode_to(reply, result);
-    if (result) return {};
-    return {.error = result.error()};
-  }
+  const Result<ReplyOf<Method>> result = guarded([&] {
+    return std::apply([&](auto&... args) { return (actor.*Method)(std::move(args)...); },
+                      *arguments);
+  });
+  net::encode_to(reply, result);
+  if (result) return {};
+  return {.error = result.error()};
 }
 
 template <typename T, typename List>

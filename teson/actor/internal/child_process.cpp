@@ -74,18 +74,6 @@ void plan_closing(posix_spawn_file_actions_t& actions, int first_fd) {
 #endif
 }
 
-// Returns the words that come before the program's.
-std::vector<std::string> plan_folder([[maybe_unused]] posix_spawn_file_actions_t& actions,
-                                     const std::filesystem::path& folder) {
-  if (folder.empty()) return {};
-#if __GLIBC_PREREQ(2, 29)
-  posix_spawn_file_actions_addchdir_np(&actions, folder.c_str());
-  return {};
-#else
-  return {"/bin/sh", "-c", R"(cd -- "$0" && exec "$@")", folder.string()};
-#endif
-}
-
 }  // namespace
 
 Result<ChildProcess> ChildProcess::start(const ChildSpec& spec, std::optional<int> socket) {
@@ -109,8 +97,7 @@ Result<ChildProcess> ChildProcess::start(const ChildSpec& spec, std::optional<in
   if (socket) posix_spawn_file_actions_adddup2(&plan.actions, socket_copy.get(), child_socket_fd);
   plan_closing(plan.actions, child_socket_fd + (socket ? 1 : 0));
 
-  std::vector<std::string> arguments = plan_folder(plan.actions, spec.working_folder);
-  arguments.push_back(spec.program.string());
+  std::vector<std::string> arguments{spec.program.string()};
   append(arguments, spec.arguments);
   std::vector<std::string> environment = merged_environment(spec.environment);
   ChildProcess child;

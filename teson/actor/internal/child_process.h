@@ -20,9 +20,8 @@ struct ChildSpec {
   std::filesystem::path program;
   std::vector<std::string> arguments;              ///< without argv[0]
   std::map<std::string, std::string> environment;  ///< added to this process's own
-  std::filesystem::path log_file;        ///< standard output and error, appended; empty: inherited
-  std::filesystem::path working_folder;  ///< empty: this process's own
-  Standbys* standbys = nullptr;          ///< which ChildLife::start tries first
+  std::filesystem::path log_file;  ///< standard output and error, appended; empty: inherited
+  Standbys* standbys = nullptr;    ///< which ChildLife::start tries first
 };
 
 /// How a process ended.

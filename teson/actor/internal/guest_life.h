@@ -11,7 +11,6 @@
 #include "teson/actor/internal/proc_life.h"
 #include "teson/actor/internal/wire.h"
 #include "teson/base/error.h"
-#include "teson/base/thread.h"
 #include "teson/net/loop.h"
 
 namespace teson::actor::detail {
@@ -19,21 +18,11 @@ namespace teson::actor::detail {
 /// A process that somebody else has started: its connection is all that is known of it.
 class GuestLife final : public ProcLife {
  public:
-  explicit GuestLife(net::Loop& loop) : loop_(loop) {}
+  GuestLife(net::Loop& loop, const LinkHello& hello)
+      : loop_(loop), pid_(hello.pid), host_(hello.host) {}
 
-  void introduce(const LinkHello& hello) {
-    std::lock_guard lock(mutex_);
-    pid_ = hello.pid;
-    host_ = hello.host;
-  }
-  std::int64_t pid() const override {
-    std::lock_guard lock(mutex_);
-    return pid_;
-  }
-  std::string host() const override {
-    std::lock_guard lock(mutex_);
-    return host_;
-  }
+  std::int64_t pid() const override { return pid_; }
+  std::string host() const override { return host_; }
   /// Without its connection it ends itself.
   Result<void> signal(int number) override {
     if (number != SIGKILL) {
@@ -52,9 +41,8 @@ class GuestLife final : public ProcLife {
 
  private:
   net::Loop& loop_;
-  mutable Mutex mutex_;
-  std::int64_t pid_ = 0;
-  std::string host_ = "?";
+  const std::int64_t pid_;
+  const std::string host_;
   const std::shared_ptr<Ended> ended_ = std::make_shared<Ended>();  ///< loop's thread
 };
 

@@ -15,13 +15,6 @@ thread_local const HandlerFrame* current_frame = nullptr;
 
 }  // namespace
 
-Result<MeshPlace> place_in(RegionLayout part, std::size_t proc_rank) {
-  TESON_TRY(const Region region, Region::make(std::move(part)));
-  if (const auto rank = region.index_of(proc_rank))
-    return MeshPlace{*rank, region.ranks(), region.shape()};
-  return fail(ErrorKind::invalid, "expected a slice with this process, found " + region.describe());
-}
-
 HandlerFrame::HandlerFrame(const MeshPlace& place, const Envelope& envelope,
                            const std::shared_ptr<ReplyOutlet>& outlet)
     : place_(place), envelope_(envelope), outlet_(outlet), outer_(current_frame) {
@@ -38,10 +31,11 @@ const HandlerFrame* HandlerFrame::current() {
 
 MeshPlace HandlerFrame::message_place() const {
   if (envelope_.slice_bytes == 0) return place_;
-  if (const auto slice = net::decode<RegionLayout>(envelope_.slice())) {
-    if (const auto place = place_in(*slice, envelope_.proc_rank)) return *place;
+  if (const auto slice = net::decode<RegionLayout>(envelope_.slice()).and_then(Region::make)) {
+    if (const auto rank = slice->index_of(place_.rank))
+      return {*rank, slice->ranks(), slice->shape()};
   }
-  log_warning("actor", "a message to rank {} names a slice without it", envelope_.proc_rank);
+  log_warning("actor", "a message to rank {} names a slice without it", place_.rank);
   return place_;
 }
 

@@ -27,8 +27,7 @@ struct Envelope {
   net::Buffer buffer;
   std::size_t slice_from = 0;  ///< in the buffer: the slice it was sent to, then the arguments
   std::size_t slice_bytes = 0;
-  std::size_t proc_rank = 0;  ///< of this process, as slices count
-  bool stop = false;          ///< it calls no endpoint, but ends the actor
+  bool stop = false;  ///< it calls no endpoint, but ends the actor
 
   std::span<const std::byte> slice() const {
     return buffer.bytes().subspan(slice_from, slice_bytes);
@@ -37,9 +36,6 @@ struct Envelope {
     return buffer.bytes().subspan(slice_from + slice_bytes);
   }
 };
-
-/// Returns the place of a process within a part of its mesh, or `invalid` if it is not in it.
-Result<MeshPlace> place_in(RegionLayout part, std::size_t proc_rank);
 
 /// The handler that runs on this thread, from its begin to its end.
 class HandlerFrame {

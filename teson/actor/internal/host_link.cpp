@@ -6,7 +6,6 @@
 
 #include <fmt/format.h>
 
-#include "teson/actor/internal/handshake_options.h"
 #include "teson/actor/internal/remote_proc.h"
 #include "teson/actor/internal/runtime.h"
 #include "teson/base/log.h"
@@ -35,7 +34,6 @@ HostProc for_agent(const ChildSpec& spec) {
           .arguments = spec.arguments,
           .environment = spec.environment,
           .log_file = spec.log_file.string(),
-          .working_folder = spec.working_folder.string(),
           .ticket = {}};
 }
 
@@ -112,7 +110,7 @@ void HostLink::allow() {
   is_allowed_ = true;
 }
 
-void HostLink::attach(std::unique_ptr<net::Channel> channel, std::optional<net::Dial> dial,
+void HostLink::attach(std::unique_ptr<net::Channel> channel,
                       std::function<void(const std::string&)> lost) {
   lost_ = std::move(lost);
   Welcome welcome{.wire = wire_hash(),
@@ -126,8 +124,7 @@ void HostLink::attach(std::unique_ptr<net::Channel> channel, std::optional<net::
                                          ProcPlace{static_cast<std::size_t>(number_), 0}, welcome);
   }
   const std::weak_ptr<HostLink> weak = weak_from_this();
-  proc_->attach(std::move(channel), hello_, std::move(dial),
-                {.ended = [weak](const ProcExit& exit) {
+  proc_->attach(std::move(channel), hello_, {.ended = [weak](const ProcExit& exit) {
                   if (const auto self = weak.lock()) self->lose(exit.cause);
                 }});
   actor_ = spawn(spawn_request<HostAgent>("host-agent"),
@@ -236,8 +233,7 @@ void Hosts::resume(std::unique_ptr<net::Channel> channel, const LinkHello& hello
   }
 }
 
-std::shared_ptr<HostLink> Hosts::add(std::unique_ptr<net::Channel> channel, LinkHello hello,
-                                     std::optional<net::Dial> dial) {
+std::shared_ptr<HostLink> Hosts::add(std::unique_ptr<net::Channel> channel, LinkHello hello) {
   if (hello.resumes) {
     resume(std::move(channel), hello);
     return nullptr;
@@ -250,7 +246,7 @@ std::shared_ptr<HostLink> Hosts::add(std::unique_ptr<net::Channel> channel, Link
     link = std::make_shared<HostLink>(runtime_, joined_++, std::move(hello));
     links_.push_back(link);
   }
-  link->attach(std::move(channel), std::move(dial), [this](const std::string& why) {
+  link->attach(std::move(channel), [this](const std::string& why) {
     runtime_.supervision.post([this, why] {
       if (runtime_.options.on_host_lost) return runtime_.options.on_host_lost(why);
       log_warning("actor", "{}", why);
@@ -311,33 +307,6 @@ void Hosts::drop_gone(std::uint64_t joining) {
     std::lock_guard lock(mutex_);
     std::erase(links_, link);
   }
-}
-
-Result<void> Hosts::connect(const net::Address& address, const std::string& secret,
-                            Instant deadline, std::shared_ptr<net::Tls> tls) {
-  const std::string token = random_word();
-  const auto dial = [&](const net::Address& where, bool resumes) {
-    OwnerHello own = owner_hello(runtime_.options);
-    own.token = token;
-    own.resumes = resumes;
-    net::ChannelOptions options;
-    options.tls = tls;
-    options.resumable = true;
-    options.handshake = handshake_options(secret, own);
-    return net::Dial{where, std::move(options)};
-  };
-  TESON_TRY(auto channel, net::reach(runtime_.loop, dial(address, false), deadline));
-  auto hello = net::decode<LinkHello>(channel->peer_body());
-  if (!hello || hello->wire != wire_hash() || hello->role != LinkRole::host) {
-    return fail(ErrorKind::invalid,
-                address.to_string() + ": expected a host agent of the same build of this library");
-  }
-  hello->token = token;
-  auto again = dial(channel->endpoint(), true);
-  runtime_.loop.run([&] {
-    if (const auto link = add(std::move(channel), std::move(*hello), std::move(again))) use(*link);
-  });
-  return {};
 }
 
 Result<std::vector<std::shared_ptr<HostLink>>> Hosts::wait(std::size_t count, Instant deadline) {

@@ -23,7 +23,6 @@
 #include "teson/base/error.h"
 #include "teson/base/thread.h"
 #include "teson/net/channel.h"
-#include "teson/net/redial.h"
 
 namespace teson::actor::detail {
 
@@ -49,8 +48,7 @@ class HostLink : public std::enable_shared_from_this<HostLink> {
   void allow();
 
   /// Loop's thread. `lost`: its end, once.
-  void attach(std::unique_ptr<net::Channel> channel, std::optional<net::Dial> dial,
-              std::function<void(const std::string&)> lost);
+  void attach(std::unique_ptr<net::Channel> channel, std::function<void(const std::string&)> lost);
   /// An actor in the agent's process: where it is.
   std::pair<std::uint64_t, std::uint64_t> spawn(SpawnRequest request, std::string arguments) const;
   /// Whether this was its agent's connection, which was cut.
@@ -96,12 +94,7 @@ class Hosts {
 
   /// Loop's thread: an agent has connected. One that is here already has left its old connection,
   /// which is lost with all that was started over it. Nothing if it is no new one.
-  /// `dial`: how to reach an agent that listens.
-  std::shared_ptr<HostLink> add(std::unique_ptr<net::Channel> channel, LinkHello hello,
-                                std::optional<net::Dial> dial = {});
-  /// Implements System::connect_host.
-  Result<void> connect(const net::Address& address, const std::string& secret, Instant deadline,
-                       std::shared_ptr<net::Tls> tls);
+  std::shared_ptr<HostLink> add(std::unique_ptr<net::Channel> channel, LinkHello hello);
   /// From now on processes may be started there.
   void use(HostLink& link);
   /// Hosts that were avoided less often are taken before it. Whether it is the first time.

@@ -22,7 +22,6 @@ struct HostProc {
   std::vector<std::string> arguments;
   std::map<std::string, std::string> environment;
   std::string log_file;
-  std::string working_folder;
   ProcTicket ticket;
   bool parent_death_signal = true;
 };

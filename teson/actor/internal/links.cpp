@@ -42,7 +42,6 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
                                                     on_accept, door.expected_peers));
   earlier_listener_ = std::exchange(listener_, std::move(listener));
   std::lock_guard lock(mutex_);
-  secret_ = door.secret;
   has_certificates_ = tls != nullptr;
   const bool elsewhere = door.advertised.family() != net::Address::Family::none;
   advertised_ = elsewhere ? door.advertised : listener_->address();
@@ -52,12 +51,6 @@ Result<net::Address> Links::listen(const ListenOptions& door, OnHost on_host) {
 void Links::close() {
   listener_.reset();
   earlier_listener_.reset();
-  loop_.run([this] { refused_.clear(); });
-}
-
-std::string Links::secret() {
-  std::lock_guard lock(mutex_);
-  return secret_;
 }
 
 Result<ProcTicket> Links::expect(const std::shared_ptr<RemoteProc>& proc, Welcome welcome) {
@@ -90,11 +83,6 @@ void Links::accept(std::unique_ptr<net::Channel> channel, const OnHost& on_host)
   }
   if (hello->role == LinkRole::host) return on_host(std::move(channel), std::move(*hello));
   const auto proc = admit(*hello);
-  if (hello->role == LinkRole::guest && !hello->resumes) {
-    if (!proc) return refuse_guest(std::move(channel));
-    (void)channel->send(static_cast<std::uint16_t>(Kind::admission), net::encode(Result<void>()));
-    proc->introduce(*hello);
-  }
   if (!proc) {
     // The end of its connection tells it.
     return log_warning("actor", "process {} on host '{}' ({}) comes too late, or for a second time",
@@ -102,16 +90,6 @@ void Links::accept(std::unique_ptr<net::Channel> channel, const OnHost& on_host)
   }
   if (hello->resumes) return proc->resume(std::move(channel));
   proc->adopt(std::move(channel));
-}
-
-void Links::refuse_guest(std::unique_ptr<net::Channel> channel) {
-  const Result<void> refusal = fail(ErrorKind::invalid,
-                                    "the owner refuses a ticket that is unknown, expired or "
-                                    "already used; get the current one from ProcMesh::ticket");
-  (void)channel->send(static_cast<std::uint16_t>(Kind::admission), net::encode(refusal));
-  channel->start({});
-  refused_.push_back(std::move(channel));
-  if (refused_.size() > refused_max) refused_.pop_front();
 }
 
 std::shared_ptr<RemoteProc> Links::admit(const LinkHello& hello) {

@@ -3,7 +3,6 @@
 // The door of a System to the network.
 
 #include <cstdint>
-#include <deque>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -43,8 +42,6 @@ class Links {
   /// A ticket with which one process may attach as `proc`. `invalid` if nothing listens.
   Result<ProcTicket> expect(const std::shared_ptr<RemoteProc>& proc, Welcome welcome);
   void forget(std::uint64_t proc);
-  /// Returns the job's secret, for the tickets of guests.
-  std::string secret();
 
  private:
   struct Expected {
@@ -55,17 +52,12 @@ class Links {
   void accept(std::unique_ptr<net::Channel> channel, const OnHost& on_host);
   /// Nothing if no such process is expected, or none with such a connection.
   std::shared_ptr<RemoteProc> admit(const LinkHello& hello);
-  void refuse_guest(std::unique_ptr<net::Channel> channel);
 
   net::Loop& loop_;
   const OwnerHello hello_;
   std::unique_ptr<net::AuthenticatedListener> listener_;
   std::unique_ptr<net::AuthenticatedListener> earlier_listener_;  ///< on loopback
-  /// Loop's thread. These stay open so that their guests can read why they were refused.
-  std::deque<std::unique_ptr<net::Channel>> refused_;
-  static constexpr std::size_t refused_max = 64;
   Mutex mutex_;
-  std::string secret_;
   bool has_certificates_ = false;
   net::Address advertised_;
   std::unordered_map<std::uint64_t, Expected> expected_;

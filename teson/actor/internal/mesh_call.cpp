@@ -31,7 +31,7 @@ std::size_t MeshState::least_busy_locked(const Targets& targets) const {
   };
   const auto busyness = [&](std::size_t rank) {
     const auto& proc = procs_[rank];
-    const bool serves = proc && proc->alive() && !targets.stopped->contains(rank);
+    const bool serves = proc && proc->alive();
     return std::tuple(!serves, proc ? proc->unanswered() : 0, turn(rank));
   };
   std::size_t best = region.rank_at(0);
@@ -58,12 +58,6 @@ Error MeshState::mesh_stopped() const {
   return {ErrorKind::disconnected, fmt::format("mesh '{}' has been stopped", options_.name)};
 }
 
-Error MeshState::stopped_error(std::size_t rank) const {
-  return {ErrorKind::disconnected,
-          fmt::format("the actor in rank {} of mesh '{}' was stopped by its owner", rank,
-                      options_.name)};
-}
-
 BegunCall MeshState::begin_locked(const Targets& targets, const Region& region) const {
   const Instant until = now() + targets.deadline;
   if (stopped_) {
@@ -79,8 +73,6 @@ BegunCall MeshState::begin_locked(const Targets& targets, const Region& region) 
   for (std::size_t i = 0; i < region.ranks(); ++i) {
     if (!begun.procs[i]) {
       begun.pending->complete_at(i, Failure(vacant_error(region.rank_at(i))));
-    } else if (!targets.stopped->empty() && targets.stopped->contains(region.rank_at(i))) {
-      begun.refuse(i, stopped_error(region.rank_at(i)));
     }
   }
   return begun;
@@ -95,11 +87,6 @@ BegunCall BegunCall::to(Runtime& runtime, std::vector<std::shared_ptr<RemoteProc
     ids.push_back(proc ? proc->id() : 0);
   }
   return {runtime.node.pending().begin(std::move(ids), deadline), std::move(procs)};
-}
-
-void BegunCall::refuse(std::size_t index, Error error) {
-  std::exchange(procs[index], nullptr)->count_reply();
-  pending->complete_at(index, Failure(std::move(error)));
 }
 
 void BegunCall::send(const net::Payload& payload, Kind kind) const {
@@ -132,12 +119,6 @@ Result<void> MeshState::send_cast(const Targets& targets, const net::Payload& pa
     procs = procs_locked(targets.region);
     if (const auto vacant = std::ranges::find(procs, nullptr); vacant != procs.end())
       note(vacant_error(targets.region.rank_at(static_cast<std::size_t>(vacant - procs.begin()))));
-    for (std::size_t i = 0; i < procs.size() && !targets.stopped->empty(); ++i) {
-      const std::size_t rank = targets.region.rank_at(i);
-      if (!targets.stopped->contains(rank)) continue;
-      procs[i] = nullptr;
-      note(stopped_error(rank));
-    }
   }
   for (const auto& proc : procs) {
     if (!proc) continue;

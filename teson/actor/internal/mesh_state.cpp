@@ -206,9 +206,7 @@ MeshState::Finish MeshState::start(std::size_t rank, std::uint64_t incarnation,
                               }};
   const auto answer = host ? proc->start_on(host, hooks) : nullptr;
   return [=, this]() -> Result<std::shared_ptr<RemoteProc>> {
-    const auto started = answer              ? answer()
-                         : placement_.guests ? proc->await_guest(hooks)
-                                             : proc->start_child(hooks);
+    const auto started = answer ? answer() : proc->start_child(hooks);
     if (!started) return fail(in_rank(started.error(), rank));
     return proc;
   };
@@ -304,24 +302,19 @@ void MeshState::vacate(std::size_t rank, std::size_t count) {
 }
 
 void MeshState::send_recipe(RemoteProc& proc, const Recipe& recipe) {
-  const std::size_t rank = proc.place().rank;
-  if (!recipe.region.contains(rank) || recipe.stopped->contains(rank)) return;
   SpawnRequest request = recipe.request;
   request.arguments = std::as_bytes(std::span(recipe.arguments));
   // A process that is gone gets it when it is replaced.
   (void)proc.send(Kind::spawn, net::Payload(net::encode(request)));
 }
 
-Targets MeshState::spawn(SpawnRequest request, std::string arguments, const Region& region) {
+Targets MeshState::spawn(SpawnRequest request, std::string arguments) {
   std::lock_guard lock(mutex_);
-  Targets targets{.mesh = shared_from_this(),
-                  .region = region,
-                  .stopped = std::make_shared<std::set<std::size_t>>()};
+  Targets targets{.mesh = shared_from_this(), .region = Region(shape_)};
   if (stopped_) return targets;
   targets.actor = request.actor = runtime_.node.next_actor_id();
   targets.deadline = runtime_.options.call_deadline;
-  request.region = region.layout();
-  recipes_.push_back({std::move(request), std::move(arguments), region, targets.stopped});
+  recipes_.push_back({std::move(request), std::move(arguments)});
   // Under the lock, so that nobody can call the actor before it was asked for.
   for (const auto& proc : procs_)
     if (proc) send_recipe(*proc, recipes_.back());

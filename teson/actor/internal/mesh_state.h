@@ -9,7 +9,6 @@
 #include <memory>
 #include <mutex>
 #include <optional>
-#include <set>
 #include <string>
 #include <vector>
 
@@ -34,8 +33,6 @@ struct Placement {
   /// A host takes no more ranks than at the start, and any host that has joined takes those of a
   /// lost one.
   bool keeps_room = false;
-  /// An external launcher starts the processes.
-  bool guests = false;
 };
 
 class MeshState : public std::enable_shared_from_this<MeshState> {
@@ -44,7 +41,6 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   ~MeshState();
 
   const Shape& shape() const { return shape_; }
-  const Region& region() const { return region_; }
   static Result<ProcMesh> make(Runtime& runtime, const Shape& shape, ProcOptions options,
                                Placement placement);
   Result<void> start_all();
@@ -54,14 +50,12 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   std::uint64_t incarnation(std::size_t rank) const;
   Error vacant_error(std::size_t rank) const;
 
-  Targets spawn(SpawnRequest request, std::string arguments, const Region& region);
+  Targets spawn(SpawnRequest request, std::string arguments);
   Result<void> wait_attached(Instant deadline, std::size_t count) const;
   /// `restarts`: the handler starts again what has ended.
   void on_failure(std::function<void(const ProcExit&)> handler, bool restarts = false);
   void supervise(Supervision supervision);
   Result<void> replace(std::size_t rank, std::size_t count);
-  void replace_after(std::size_t rank, Duration delay,
-                     std::function<void(const Result<void>&)> done);
   Result<void> move(std::size_t rank, std::size_t count);
   bool can_move(std::size_t rank, std::size_t count) const;
   void kill_left(std::size_t rank, std::size_t count);
@@ -84,22 +78,18 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   /// To the rank that is alive and has the fewest calls unanswered; to any if none is alive.
   BegunCall begin_choice(const Targets& targets);
   Result<void> send_cast(const Targets& targets, const net::Payload& payload) const;
-  Result<void> stop_actors(const Targets& targets);
 
  private:
   /// What must be spawned again in a replacement.
   struct Recipe {
     SpawnRequest request;
     std::string arguments;
-    Region region;
-    std::shared_ptr<std::set<std::size_t>> stopped;  ///< as in Targets
   };
   struct Supervisor;
   BegunCall begin_locked(const Targets& targets, const Region& region) const;
   std::size_t least_busy_locked(const Targets& targets) const;
   std::vector<std::shared_ptr<RemoteProc>> procs_locked(const Region& region) const;
   Error mesh_stopped() const;
-  Error stopped_error(std::size_t rank) const;
   /// `aborted` after stop.
   Result<void> check_runs() const;
   /// Completes a start, and must be called once.
@@ -132,7 +122,6 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   /// Supervision thread. `problem`: why the last try has failed.
   void restart(const ProcExit& exit, const std::shared_ptr<Supervisor>& supervisor,
                const std::string& problem = {});
-  void give_up(const ProcExit& exit, Supervisor& supervisor, const std::string& problem);
   void ended(const ProcExit& exit);
   void tell(const ProcExit& exit);
   /// Under mutex_. Calls `function` on the supervision thread after a while; one function a key.
@@ -144,7 +133,6 @@ class MeshState : public std::enable_shared_from_this<MeshState> {
   Runtime& runtime_;
   const std::size_t first_ranks_;  ///< that start_all starts
   const Shape shape_;
-  const Region region_{shape_};
   const ProcOptions options_;
   const Placement placement_;
   std::atomic<std::size_t> room_ = SIZE_MAX;  ///< ranks that a host takes

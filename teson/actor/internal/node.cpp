@@ -141,14 +141,11 @@ void Node::take(std::uint64_t from, net::Message message) {
       return receive_undelivered(from, message.payload);
     case Kind::inspect:
       return receive_inspect(from, message.payload);
-    case Kind::stop_actor:
-      return receive_stop_actor(from, message.payload);
     case Kind::stop:
       if (hooks_.stop_asked) hooks_.stop_asked();
       return;
     case Kind::proc_ended:
       return receive_ended(message.payload);
-    case Kind::admission:
     case Kind::ping:
     case Kind::pong:  // that they came is all they say
       return;
@@ -185,8 +182,7 @@ Result<void> Node::deliver(std::uint64_t from, const CallHeader& header, net::Bu
                        .endpoint = {header.interface, header.endpoint},
                        .buffer = std::move(buffer),
                        .slice_from = call_header_bytes,
-                       .slice_bytes = header.slice_bytes,
-                       .proc_rank = place_.rank},
+                       .slice_bytes = header.slice_bytes},
                       in_place);
 }
 
@@ -233,14 +229,12 @@ void Node::receive_spawn(std::uint64_t from, net::Buffer payload) {
   const auto request = read_request<SpawnRequest>(from, buffer->bytes(), "spawn request");
   if (!request) return;
   const auto how = served(*request);
-  const auto place = request->region ? place_in(*request->region, place_.rank) : place_;
   // What is refused becomes an actor too, one that is dead: calls that follow learn why.
   auto started = start_actor(
-      request->actor, request->name, from, place.value_or(place_),
-      [how, place, buffer, arguments = request->arguments]() -> Result<std::unique_ptr<Behaviour>> {
+      request->actor, request->name, from,
+      [how, buffer, arguments = request->arguments]() -> Result<std::unique_ptr<Behaviour>> {
         if (!how) return Failure(how.error());
-        if (!place) return Failure(place.error());
-        return how->factory(arguments, *place);
+        return how->factory(arguments);
       },
       how ? how->options : ActorOptions{});
   if (!started) {
@@ -300,13 +294,21 @@ std::uint64_t Node::next_actor_id() {
 }
 
 void Node::host(std::uint64_t id, std::string name, LocalActor::Make make, ActorOptions options) {
-  const auto started = start_actor(id, std::move(name), self_, place_, std::move(make), options);
+  const auto started = start_actor(id, std::move(name), self_, std::move(make), options);
   TESON_CHECK(started.has_value(), id);
 }
 
+Result<void> Node::stop_hosted(std::uint64_t actor, Duration deadline) {
+  const auto pending = pending_->begin({self_}, now() + deadline);
+  const auto taken =
+      actors_.push({.from = self_, .call = pending->id(), .actor = actor, .stop = true}, false);
+  if (!taken) return {};  // it has ended before
+  pending->wait();
+  return decode_reply<void>(*pending->take(0));
+}
+
 Result<void> Node::start_actor(std::uint64_t id, std::string name, std::uint64_t owner,
-                               const MeshPlace& place, LocalActor::Make make,
-                               ActorOptions options) {
+                               LocalActor::Make make, ActorOptions options) {
   LocalActor::Hooks hooks{
       .reply = [this](std::uint64_t proc, std::uint64_t call,
                       net::PayloadWriter text) { reply(proc, call, std::move(text)); },
@@ -316,7 +318,7 @@ Result<void> Node::start_actor(std::uint64_t id, std::string name, std::uint64_t
       .trace = &trace_ring_,
       .outlet = outlet_};
   return actors_.add(id, [&] {
-    return std::make_shared<LocalActor>(id, std::move(name), place, limits_, options,
+    return std::make_shared<LocalActor>(id, std::move(name), place_, limits_, options,
                                         std::move(make), std::move(hooks));
   });
 }

@@ -86,12 +86,13 @@ class Node {
 
   std::uint64_t next_actor_id();
   void host(std::uint64_t id, std::string name, LocalActor::Make make, ActorOptions options);
-  /// Implements Hosting::stop.
-  Result<void> stop_hosted(std::uint64_t proc, std::uint64_t actor, Duration deadline);
+  /// Ends an actor that `host` has made, once it has handled what was sent to it before. Later
+  /// messages are refused as `disconnected`. Not from one of the actor's own handlers.
+  Result<void> stop_hosted(std::uint64_t actor, Duration deadline);
 
   /// How to make the actors of a class that a parent may ask for.
-  using Factory = std::function<Result<std::unique_ptr<Behaviour>>(
-      std::span<const std::byte> arguments, const MeshPlace& place)>;
+  using Factory =
+      std::function<Result<std::unique_ptr<Behaviour>>(std::span<const std::byte> arguments)>;
   struct Served {
     std::uint64_t interface = 0;
     std::string class_name;
@@ -120,7 +121,6 @@ class Node {
   Result<Served> served(const SpawnRequest& request) const;
   void receive_actor_failed(std::uint64_t from, const net::Buffer& payload);
   void receive_undelivered(std::uint64_t from, const net::Buffer& payload);
-  void receive_stop_actor(std::uint64_t from, const net::Buffer& payload);
   void receive_inspect(std::uint64_t from, const net::Buffer& payload);
   void receive_ended(const net::Buffer& payload);
   /// What one process says to another.
@@ -133,7 +133,7 @@ class Node {
   void tell_owner(std::uint64_t owner, std::uint64_t actor, const std::string& name,
                   const Error& error);
   Result<void> start_actor(std::uint64_t id, std::string name, std::uint64_t owner,
-                           const MeshPlace& place, LocalActor::Make make, ActorOptions options);
+                           LocalActor::Make make, ActorOptions options);
   void reply(std::uint64_t proc, std::uint64_t call, net::PayloadWriter reply);
   void send_reply(std::uint64_t proc, std::uint64_t call, const net::Payload& reply);
 

@@ -56,8 +56,6 @@ struct Proc::State {
       channel->send_note(static_cast<std::uint16_t>(detail::Kind::pong), {});
       return;
     }
-    if (message.kind == static_cast<std::uint16_t>(detail::Kind::admission))
-      return on_admission(message.payload);
     // What can be seen is told by this thread, and before there are actors.
     if (started || message.kind == static_cast<std::uint16_t>(detail::Kind::inspect))
       return node.receive(detail::owner_proc, std::move(message));
@@ -65,28 +63,6 @@ struct Proc::State {
     log_error("actor", "more than {} messages came from the parent before Proc::start: giving up",
               held_messages_max);
     channel->close();
-  }
-
-  void on_admission(const net::Buffer& payload) {
-    auto said = net::decode<Result<void>>(payload.bytes());
-    {
-      std::lock_guard lock(mutex);
-      admission = said ? std::move(*said) : Failure(std::move(said).error().in("the admission"));
-    }
-    changed.notify_all();
-  }
-
-  /// What the owner says of the ticket.
-  Result<void> wait_admission(Instant deadline) {
-    std::unique_lock lock(mutex);
-    if (!changed.wait_until(lock, deadline, [&] { return admission || reason; })) {
-      return fail(ErrorKind::timed_out,
-                  "the owner has not said by the deadline whether it takes this process");
-    }
-    if (admission) return *admission;
-    return fail(ErrorKind::disconnected,
-                "the connection to the owner has ended before it has said whether it takes this "
-                "process; the owner may be gone");
   }
 
   /// What an actor dies of that this process hosts is for its owner to deal with.
@@ -156,7 +132,6 @@ struct Proc::State {
   Mutex mutex;
   Condition changed;
   std::optional<StopReason> reason;
-  std::optional<Result<void>> admission;
   std::function<void(StopReason)> told;
   std::unique_ptr<net::Loop> own_loop;  ///< none: another's
 };

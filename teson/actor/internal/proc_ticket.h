@@ -26,7 +26,7 @@ struct ProcTicket {
 
 /// What a parent passes to its child.
 struct Inheritance {
-  std::int64_t parent = 0;        ///< its process, whose end is the child's own; 0: a guest
+  std::int64_t parent = 0;        ///< its process, whose end is the child's own
   std::int64_t death_signal = 0;  ///< that the kernel sends when the parent dies; 0: none
   ProcTicket ticket;
 };

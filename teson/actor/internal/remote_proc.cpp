@@ -44,7 +44,6 @@ ChildSpec RemoteProc::spec(const ProcOptions& options, const ProcPlace& place) {
   std::error_code none;
   spec.program = options.program.empty() ? std::filesystem::read_symlink("/proc/self/exe", none)
                                          : options.program;
-  spec.working_folder = options.working_folder;
   if (options.arguments) spec.arguments = options.arguments(place);
   if (options.environment) spec.environment = options.environment(place);
   if (options.log_file) spec.log_file = options.log_file(place);
@@ -96,26 +95,11 @@ std::function<Result<void>()> RemoteProc::start_on(const std::shared_ptr<HostLin
   };
 }
 
-Result<void> RemoteProc::await_guest(Hooks hooks) {
-  TESON_TRY(ProcTicket ticket, runtime_.links.expect(shared_from_this(), welcome_));
-  ticket.secret = runtime_.links.secret();
-  guest_ticket_ = to_text({.ticket = std::move(ticket)});
-  begin(std::make_unique<GuestLife>(runtime_.loop), std::move(hooks));
-  return {};
-}
-
-void RemoteProc::introduce(const LinkHello& hello) {
-  if (auto* guest = dynamic_cast<GuestLife*>(life_.get())) guest->introduce(hello);
-}
-
 void RemoteProc::attach(std::unique_ptr<net::Channel> channel, const LinkHello& hello,
-                        std::optional<net::Dial> dial, Hooks hooks) {
+                        Hooks hooks) {
   is_agent_ = true;
   early_ = std::move(channel);
-  if (dial) resumption_.set_dial(std::move(*dial));
-  auto life = std::make_unique<GuestLife>(runtime_.loop);
-  life->introduce(hello);
-  begin(std::move(life), std::move(hooks));
+  begin(std::make_unique<GuestLife>(runtime_.loop, hello), std::move(hooks));
 }
 
 void RemoteProc::begin(std::shared_ptr<ProcLife> life, Hooks hooks) {
@@ -403,8 +387,6 @@ void RemoteProc::stop() {
   (void)send(Kind::stop, {});
   runtime_.loop.post([this, self = shared_from_this()] {
     if (status_ || exit()) return;
-    // A guest that has not attached cannot be asked.
-    if (!guest_ticket_.empty() && !channel()) return end_because("");
     stop_timer_ = runtime_.loop.after(options_.stop_grace, [this] {
       (void)signal(SIGTERM);
       stop_timer_ = runtime_.loop.after(options_.term_grace, [this] {

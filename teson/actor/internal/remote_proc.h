@@ -43,17 +43,11 @@ class RemoteProc : public std::enable_shared_from_this<RemoteProc> {
   /// Has a host agent start it; it then attaches over the network. Returns at once, with a function
   /// that waits for the agent's answer and must be called once.
   std::function<Result<void>()> start_on(const std::shared_ptr<HostLink>& host, Hooks hooks);
-  /// Waits for a process that an external launcher starts with guest_ticket().
-  Result<void> await_guest(Hooks hooks);
   /// Loop's thread: for a host agent, which has started by itself.
-  void attach(std::unique_ptr<net::Channel> channel, const LinkHello& hello,
-              std::optional<net::Dial> dial, Hooks hooks);
+  void attach(std::unique_ptr<net::Channel> channel, const LinkHello& hello, Hooks hooks);
 
   /// Loop's thread: the process has attached over the network.
   void adopt(std::unique_ptr<net::Channel> channel);
-  /// Loop's thread: records the pid and host of a guest.
-  void introduce(const LinkHello& hello);
-  const std::string& guest_ticket() const { return guest_ticket_; }
   /// Loop's thread: its connection was cut, and this is the next one.
   void resume(std::unique_ptr<net::Channel> fresh);
 
@@ -97,7 +91,7 @@ class RemoteProc : public std::enable_shared_from_this<RemoteProc> {
   void link(std::shared_ptr<net::Channel> channel);
   void on_open();
   /// It attaches over the network.
-  bool networked() const { return host_ != nullptr || is_agent_ || !guest_ticket_.empty(); }
+  bool networked() const { return host_ != nullptr || is_agent_; }
   void on_end(const ExitStatus& status, const std::string& cause);
   void on_channel_end(const Error& error);
   void on_cut(const Error& error);
@@ -123,7 +117,6 @@ class RemoteProc : public std::enable_shared_from_this<RemoteProc> {
   std::shared_ptr<HostLink> host_;
   std::shared_ptr<ProcLife> life_;  ///< from the start on
   bool is_agent_ = false;           ///< of a host, not a process of a mesh; from the start on
-  std::string guest_ticket_;        ///< empty unless it is a guest; from the start on
 
   // Loop's thread.
   Hooks hooks_;

@@ -17,7 +17,6 @@
 #include "teson/actor/inspect.h"
 #include "teson/actor/internal/trace_id.h"
 #include "teson/actor/internal/trace_ring.h"
-#include "teson/actor/region.h"
 #include "teson/actor/shape.h"
 #include "teson/base/error.h"
 #include "teson/net/channel.h"
@@ -37,8 +36,6 @@ enum class Kind : std::uint16_t {
   pong = 8,          ///< empty: the answer
   inspect = 9,       ///< InspectRequest: the owner asks what can be seen; answered by a reply
   proc_ended = 10,   ///< ProcEnded: what the owner tells those that have sent to it
-  stop_actor = 11,   ///< StopActor; answered by a reply
-  admission = 12,    ///< Result<void>: whether the owner accepts the ticket of a guest
 };
 
 inline bool is_reply(const net::Message& message) {
@@ -68,7 +65,6 @@ struct SpawnRequest {
   std::string class_name;
   std::string name;
   std::span<const std::byte> arguments;
-  std::optional<RegionLayout> region{};  ///< that it is spawned in; none: the whole mesh
 };
 /// All but the actor's number and arguments.
 template <typename T>
@@ -78,10 +74,6 @@ SpawnRequest spawn_request(std::string name) {
           .class_name = std::string(class_name<T>()),
           .name = std::move(name)};
 }
-struct StopActor {
-  std::uint64_t actor = 0;
-  std::uint64_t call = 0;
-};
 struct ActorFailed {
   std::uint64_t actor = 0;
   std::string name;
@@ -121,15 +113,11 @@ struct Welcome {
 struct OwnerHello {
   std::uint64_t wire = 0;
   std::uint64_t host_heartbeat_ns = 0;  ///< between two pings of a host agent; 0: none
-  // An owner that connects to an agent sets these, as in LinkHello.
-  std::string token{};
-  bool resumes = false;
 };
 /// Who connects.
 enum class LinkRole : std::uint8_t {
-  proc,   ///< a process of a mesh
-  host,   ///< a host agent
-  guest,  ///< a process of System::expect_procs
+  proc,  ///< a process of a mesh
+  host,  ///< a host agent
 };
 struct LinkHello {
   std::uint64_t wire = 0;
@@ -143,8 +131,8 @@ struct LinkHello {
 
 constexpr std::uint64_t wire_hash() {
   return net::schema_hash<std::tuple<
-      CallHeader, ReplyHeader, SpawnRequest, StopActor, ActorFailed, Undelivered, ProcEnded,
-      InspectRequest, std::vector<ActorSnapshot>, TraceReport, Welcome, OwnerHello, LinkHello>>();
+      CallHeader, ReplyHeader, SpawnRequest, ActorFailed, Undelivered, ProcEnded, InspectRequest,
+      std::vector<ActorSnapshot>, TraceReport, Welcome, OwnerHello, LinkHello>>();
 }
 
 /// Of a call or cast that call_payload has begun.

@@ -47,7 +47,6 @@ MODELS = {
     "cpp": ["model.module=./own_model"],
     "compiled": [f"model.module={ZOO}:nanogpt", "train.route=compiler"],
     "hooks": [f"model.module={ZOO}:nanogpt", "train.route=hooks"],
-    "routeless": [f"model.module={ZOO}:nanogpt"],
     "transformers": ["train.init_from=./base", "data.vocabulary=0"],
 }
 SHARDINGS = {
@@ -75,7 +74,7 @@ QUICK = """
     llama-ddp-fp32-cpu-muon  llama-zero2-bf16-emulated-tensor  llama-single-fp32-cpu-pipeline
     llama-single-bf16-cpu-context  llama-zero3-fp32-cpu-packed  llama-zero1-bf16-cpu-eager
     cpp-zero3-fp32-cpu-plain  compiled-zero3-bf16-cpu-function  hooks-zero3-bf16-emulated-plain
-    routeless-single-fp32-cpu-validation  transformers-single-fp32-cpu-lora
+    hooks-single-fp32-cpu-validation  transformers-single-fp32-cpu-lora
     launch-loop-sharded  launch-trainer-replicated  launch-experts-sharded  launch-grpo-single
 """.split()
 SAVE_BASE = """import pathlib, sys
@@ -98,7 +97,7 @@ class Job(NamedTuple):
         if self.feature in SPLITS:
             return self.model in ("llama", "compiled", "transformers")
         if self.feature == "function":  # a causal language model takes no pairs
-            return self.model in ("compiled", "hooks", "routeless")
+            return self.model in ("compiled", "hooks")
         without = {"lora": ("llama", "cpp"), "packed": ("cpp",)}
         return self.model not in without.get(self.feature, ())
 

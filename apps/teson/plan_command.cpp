@@ -37,9 +37,7 @@ std::vector<std::string> device_names() {
 // What `teson train` would use on this machine.
 Result<plan::Device> local_device(const job::Config& config) {
   const bool needs_gpu = config.train.device == job::DeviceKind::cuda;
-  const bool prefers_gpu = config.train.device == job::DeviceKind::automatic &&
-                           job::supports(config, job::Feature::default_gpus);
-  const std::string gpus = needs_gpu || prefers_gpu ? cluster::list_gpus() : "";
+  const std::string gpus = config.train.device != job::DeviceKind::cpu ? cluster::list_gpus() : "";
   if (cluster::count_gpus(gpus) > 0) {
     const plan::Device* const product = plan::find_product(gpus);
     if (product == nullptr || product->name.empty())

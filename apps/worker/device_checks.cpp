@@ -15,7 +15,6 @@
 #include "teson/engine/devices.h"
 #include "teson/engine/gradient_check.h"
 #include "teson/engine/llama_engine.h"
-#include "teson/job/train_version.h"
 #include "teson/train/parallel/shard_collectives.h"
 
 namespace teson::apps {
@@ -38,7 +37,6 @@ job::Config check_config() {
 Result<void> check_case(job::Compute compute, bool packed) {
   job::Config config = check_config();
   config.data.document_masking = packed;
-  config.train.version = job::newest_train_version;
   config.batch.microbatches = packed ? 2 : 1;  // Gradients are added in fp32, or written in bf16.
   if (packed) config.model.sliding_window = 48;
   job::Config on_cpu = config;

@@ -193,7 +193,7 @@ Result<nlohmann::json> training_needs(job::Config config, const std::string& fol
         graphs.backward = model.graph;
         TESON_TRY_VOID(engine::optimize(graphs.backward, config.train));
       }
-      engine::write_gradients(graphs.backward, config.train, config.batch.microbatches);
+      engine::write_gradients(graphs.backward, config.batch.microbatches);
       return run_stage(config, stage, graphs, *own);
     };
     StageRuns& both = runs.emplace_back();

@@ -19,7 +19,7 @@
 #include "teson/base/error.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/bpe.h"
-#include "teson/data/conversation.h"
+#include "teson/data/chatml.h"
 #include "teson/data/library_tokenizer.h"
 #include "teson/data/marked_text.h"
 #include "teson/data/python_helper.h"
@@ -100,23 +100,17 @@ Result<Tokens> beginning(const data::Tokenizer& tokenizer, const data::Tokenizer
 // A conversation in which the answer to `text` comes next.
 Result<Tokens> question(const data::Tokenizer& tokenizer, const data::TokenizerConfig& config,
                         const std::string& text, data::Encoder& encoder) {
+  if (!config.has_chat_template() && !config.empty())
+    fmt::print(
+        stderr,
+        "teson: the model has no chat template, so ChatML is tried; --prompt continues a text\n");
+  const auto format =
+      config.has_chat_template() ? config : config.with_chat_template(data::chatml_template);
+  const nlohmann::json request = {{"command", "prompt"},
+                                  {"chat_format", format.chat_format(tokenizer, data::today())}};
+  TESON_TRY(const std::string marked, data::PythonHelper("").fetch(request, text));
   Tokens ids;
-  if (config.has_chat_template()) {
-    const nlohmann::json request = {{"command", "prompt"},
-                                    {"chat_format", config.chat_format(tokenizer, data::today())}};
-    TESON_TRY(const std::string marked, data::PythonHelper("").fetch(request, text));
-    TESON_TRY_VOID(data::encode_marked_text(marked, tokenizer, encoder, ids));
-  } else {
-    if (!config.empty())
-      fmt::print(
-          stderr,
-          "teson: the model has no chat template, so ChatML is tried; --prompt continues a text\n");
-    std::string conversation;
-    data::add_turn(conversation, "user", text);
-    data::begin_turn(conversation, "assistant");
-    ids.push_back(tokenizer.end_of_text());
-    TESON_TRY_VOID(data::encode_conversation(conversation, tokenizer, encoder, ids));
-  }
+  TESON_TRY_VOID(data::encode_marked_text(marked, tokenizer, encoder, ids));
   for (data::TokenId& id : ids)
     id &= ~data::masked_bit;
   return ids;

@@ -62,7 +62,7 @@ Result<void> print_graph(const std::vector<std::string>& arguments) {
                report.nodes);
   }
   const auto sharding = engine::sharding_of(config, *captured.model);
-  engine::write_gradients(graph, config.train, config.batch.microbatches);
+  engine::write_gradients(graph, config.batch.microbatches);
   if (on_gpu && sharding) {
     graph::insert_collectives(graph, *sharding);
     graph::gpu::save_in_shard(graph, *sharding);

@@ -4,4 +4,4 @@ teson_folder(data DEPENDS teson_base teson_job PRIVATE PkgConfig::PCRE2 PkgConfi
 if(TARGET teson_data_test)
   target_compile_definitions(teson_data_test PRIVATE TESON_SOURCE_DIR="${PROJECT_SOURCE_DIR}")
 endif()
-teson_unity_group(second manifest.cpp preparation.cpp token_stream.cpp conversation_test.cpp corpus_formats_test.cpp)
+teson_unity_group(second manifest.cpp preparation.cpp token_stream.cpp corpus_formats_test.cpp)

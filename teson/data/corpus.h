@@ -38,8 +38,8 @@ struct CorpusOptions {
   /// Threads that prepare the corpus; 0: one a core. Their number does not change the result.
   std::size_t threads = 0;
 
-  /// The rules of reading (docs/formats/tokens.md). Unset: the newest, except that `prepare` keeps
-  /// those of a folder that holds this corpus already. Version 1 has none of the options below.
+  /// That of the folder (docs/formats/tokens.md). A folder of an earlier version is opened as it is,
+  /// and cannot be made again. Unset: the newest, unless the folder holds this corpus already.
   std::optional<int> version;
   /// Sources of the validation split. Their Source::part continues after those of `sources`.
   std::vector<std::string> validation;
@@ -52,7 +52,6 @@ struct CorpusOptions {
   std::string python;          ///< see PythonHelper
   std::stop_token stop;
 
-  // From version 3 on.
   bool assistant_only_loss = true;  ///< false: every token of a conversation is a target
   bool frozen_head = false;         ///< the model cannot learn to write a token that is new to it
 };
@@ -74,9 +73,6 @@ struct Source {
 };
 
 enum class SourceKind : std::uint8_t { text, json_lines, tokens, json, csv, parquet, arrow };
-/// What a file holds in version 1, by its name, with or without .gz or .zst behind: JSON lines
-/// (.jsonl, .ndjson), tokens (.bin), or plain text. Later versions look inside: see recognise.
-SourceKind kind_of(const Source& source);
 
 /// Files in corpus folders that are not taken for text, by their names.
 struct SkippedFiles {
@@ -103,7 +99,7 @@ struct CorpusCounts {
 };
 
 /// Takes one document: valid UTF-8, line ends "\n", no byte order mark, no white space at either
-/// end, never empty. Or a conversation: see marked_text.h, and conversation.h for version 1. From
+/// end, never empty. Or a conversation: see marked_text.h. From
 /// a file of tokens: these, 4 bytes each, in the machine's order. The view is valid during the
 /// call. An error stops the reading and is returned as it is.
 using TakeDocument = std::function<Result<void>(std::string_view text)>;

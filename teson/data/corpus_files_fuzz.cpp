@@ -61,8 +61,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   }
   if (const auto manifest = decode_manifest(text, "fuzz"))
     TESON_CHECK(decode_manifest(encode_manifest(*manifest), "again") == *manifest);
-  (void)document_of_json_line(text, "text");
-  (void)text_of_json_line(text, "text", newest_data_version);
+  (void)text_of_json_line(text, "text");
   read_as_corpus(text);
   read_as_chat(text);
   return 0;

@@ -8,7 +8,7 @@
 #include "teson/base/utf8.h"
 #include "teson/console/terminal_text.h"
 #include "teson/data/builtin.h"
-#include "teson/data/conversation.h"
+#include "teson/data/chatml.h"
 #include "teson/data/corpus.h"
 #include "teson/data/dataset_folder.h"
 #include "teson/data/json_lines_reader.h"
@@ -142,14 +142,13 @@ class DocumentReader {
     if (!work_) work_ = std::make_unique<OrderedWork>(options_.threads);
     TESON_TRY(TextReader reader, TextReader::open(source.path, false));
     std::uint64_t records = 0;
-    TESON_TRY(const auto other,
-              read_text_lines(reader, source.path, options_, *work_,
-                              [&](std::string_view text, std::uint64_t line) {
-                                ++records;
-                                record_ = {line, record_.source, RecordPlace::Unit::line};
-                                return is_conversation(text) ? emit_whole(text)
-                                                             : emit_in_pieces(text);
-                              }));
+    TESON_TRY(const auto other, read_text_lines(reader, source.path, options_, *work_,
+                                                [&](std::string_view text, std::uint64_t line) {
+                                                  ++records;
+                                                  record_ = {line, record_.source,
+                                                             RecordPlace::Unit::line};
+                                                  return emit_in_pieces(text);
+                                                }));
     if (records > 0) {
       has_seen_field_ = true;
       findings_.add(
@@ -290,7 +289,7 @@ Result<CorpusCounts> read_documents(const CorpusOptions& options,
                     sources.size(), reader.counts().source_bytes,
                     sources.empty() ? "" : sources[0].path));
   }
-  if (findings != nullptr && options.version != 1) *findings = std::move(found);
+  if (findings != nullptr) *findings = std::move(found);
   return reader.counts();
 }
 

@@ -31,11 +31,7 @@ struct Chunk {
       const std::string_view json = take_line(rest);
       if (json.size() > options.json_line_bytes_max) return too_long(path, line, options);
       if (strip(json).empty()) continue;
-      auto text =
-          options.version == 1
-              ? Result<std::optional<std::string>>(document_of_json_line(json, options.json_field))
-              : text_of_json_line(json, options.json_field,
-                                  options.version.value_or(newest_data_version));
+      auto text = text_of_json_line(json, options.json_field);
       if (!text) return fail(text.error().in(fmt::format("'{}' line {}", path, line)));
       if (!*text) return false;
       normalise_line_ends(**text);

@@ -12,7 +12,7 @@
 
 #include "teson/base/file.h"
 #include "teson/data/byte_reader.h"
-#include "teson/data/conversation.h"
+#include "teson/data/chatml.h"
 #include "teson/data/library_tokenizer.h"
 #include "teson/data/marked_text.h"
 #include "teson/data/prepared_files.h"
@@ -41,7 +41,7 @@ double entropy_of(const std::vector<std::uint64_t>& counts) {
 
 /// Whether some of its tokens will be masked.
 bool is_masked(const Spool::Document& document) {
-  return !document.is_tokens && (is_marked_text(document.bytes) || is_conversation(document.bytes));
+  return !document.is_tokens && is_marked_text(document.bytes);
 }
 
 Result<void> remove_file(const fs::path& path) {
@@ -96,8 +96,6 @@ Preparation::Preparation(const PrepareOptions& options, Stages& stages, std::vec
       tokenizer_(options.corpus.tokenizer),
       rule_(split_rule({}, options.validation_fraction)) {
   manifest_.settings = std::move(settings);
-  manifest_.version = options.corpus.version.value();
-  if (manifest_.version == 1) return;
   manifest_.chat_settings = std::move(chat_settings);
   manifest_.date = options.corpus.date;
 }
@@ -300,8 +298,7 @@ Result<Tokenizer> Preparation::learn() {
     const double place = std::ldexp(static_cast<double>(hash.other), -64);
     if (validation || (share < 1 && place >= share)) return {};
     if (is_masked(document)) {
-      for (std::string& text :
-           (is_marked_text(document.bytes) ? unmarked_texts : texts_of)(document.bytes))
+      for (std::string& text : unmarked_texts(document.bytes))
         texts.push_back(std::move(text));
     } else {
       texts.emplace_back(document.bytes);
@@ -372,7 +369,7 @@ Result<void> Preparation::encode_text(std::string_view text, Encoder& encoder,
       options_.corpus.parse_special_tokens
           ? encode_marked_text(mark_special_tokens(text, tokenizer), tokenizer, encoder, tokens)
           : encoder.encode(text, tokens));
-  if (manifest_.version == 1 || tokens.empty()) return {};
+  if (tokens.empty()) return {};
   // The text may have spelled out its own first and last token.
   const TokenId end = tokenizer.end_of_text(), begin = tokenizer.begin_of_text().value_or(end);
   if (begin != end && tokens.front() != begin) tokens.insert(tokens.begin(), begin);
@@ -409,10 +406,6 @@ Result<void> Preparation::encode_batch(Batch& batch, Encoder& encoder) const {
     } else if (piece.is_marked) {
       TESON_TRY_VOID(encode_marked_text(bytes, *tokenizer_, encoder, tokens));
       continue;
-    } else if (is_conversation(bytes)) {
-      TESON_TRY_VOID(encode_conversation(bytes, *tokenizer_, encoder, tokens));
-      tokens.push_back(tokenizer_->end_of_text() | masked_bit);
-      continue;
     } else {
       TESON_TRY_VOID(encode_text(bytes, encoder, tokens));
     }
@@ -427,7 +420,7 @@ Result<void> Preparation::encode(bool validation) {
   // Finished shards tell how far it got only if end-of-text tokens count the documents.
   std::vector<ShardEntry> finished;
   const bool by_library = tokenizer_->needs_library();  // its unknown token may be the end of text
-  if (manifest_.version == 1 || (!masked_ && !options_.corpus.parse_special_tokens && !by_library))
+  if (!masked_ && !options_.corpus.parse_special_tokens && !by_library)
     finished = finished_shards(options_.folder, name, tokenizer_->fingerprint());
   for (const ShardEntry& shard : finished)
     split.tokens += shard.tokens;

@@ -88,8 +88,7 @@ int version_for(PrepareOptions options, const CorpusManifest& there) {
        ++version) {
     corpus.version = version;
     if (settings_of(options).made(there) &&
-        (!options.replace ||
-         same_sources(there.sources, list_sources(corpus).value_or(std::vector<Source>()))))
+        same_sources(there.sources, list_sources(corpus).value_or(std::vector<Source>())))
       return version;
   }
   return newest_data_version;
@@ -170,6 +169,23 @@ Result<void> verify(const PreparedCorpus& corpus, Stages& stages) {
   return corpus.validation().verify(advance);
 }
 
+/// The rules of an earlier version are gone, so its tokens are not compared with their sources.
+Result<PreparedCorpus> open_earlier(const PrepareOptions& options, Stages& stages) {
+  auto corpus = open_prepared(options.folder);
+  if (corpus && !settings_of(options).made(corpus->manifest()))
+    corpus = fail(ErrorKind::invalid, "'{}' holds another corpus", options.folder.string());
+  if (corpus && options.verify) {
+    if (const auto whole = verify(*corpus, stages); !whole) corpus = fail(whole.error());
+  }
+  if (corpus) stages.begin(PrepareStage::reused);
+  if (corpus || corpus.error().kind != ErrorKind::invalid) return corpus;
+  return fail(
+      ErrorKind::invalid,
+      "{}. Tokens of data.version {} cannot be made again: restore that folder, or continue "
+      "in a new run whose train.init_from names this one",
+      corpus.error().message, options.corpus.version.value_or(0));
+}
+
 /// What lies in a folder: the corpus that is asked for, whole; or something else.
 struct Found {
   std::optional<PreparedCorpus> corpus;
@@ -231,9 +247,10 @@ std::string_view to_string(PrepareStage stage) {
 Result<PreparedCorpus> prepare(const PrepareOptions& asked, const PrepareProgressFn& progress,
                                std::stop_token stop) {
   TESON_TRY(const PrepareOptions options, settle(asked, stop));
+  Stages stages(progress, stop);
+  if (options.corpus.version < newest_data_version) return open_earlier(options, stages);
   TESON_TRY(std::vector<Source> sources, list_sources(options.corpus));
   const Settings settings = settings_of(options);
-  Stages stages(progress, stop);
   TESON_TRY(auto found, find_prepared(options, sources, settings, stages));
   if (found.corpus) return std::move(*found.corpus);
   TESON_TRY_VOID(make_folders(options.folder));

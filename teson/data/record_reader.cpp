@@ -16,7 +16,6 @@ Result<bool> RecordReader::read(const Source& source, SourceKind kind, std::uint
       {"command", "read"}, {"kind", enum_name(kind)}, {"first_line", first_line}};
   if (!std::exchange(has_sent_options_, true)) {
     request["options"] = {
-        {"version", options_.version.value_or(newest_data_version)},
         {"assistant_only_loss", options_.assistant_only_loss},
         {"frozen_head", options_.frozen_head},
         {"text_field", options_.json_field},

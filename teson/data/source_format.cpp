@@ -127,7 +127,7 @@ bool is_conversation_field(std::string_view name) {
 }
 
 Result<SourceKind> recognise(const Source& source, const CorpusOptions& options) {
-  if (options.version == 1 || source.path == builtin_tiny) return kind_of(source);
+  if (source.path == builtin_tiny) return SourceKind::text;
   const auto refuse = [&](std::string_view what) {
     return fail(ErrorKind::invalid, "'{}' is {}", source.path, what);
   };

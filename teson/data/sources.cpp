@@ -64,8 +64,6 @@ struct Listing {
   const CorpusOptions& options;
   bool validation;
   SkippedFiles& skipped;
-
-  bool by_name() const { return options.version == 1; }
 };
 
 Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& listing) {
@@ -78,7 +76,7 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& l
     if (is_hidden(at->path())) {
       at.disable_recursion_pending();
     } else if (!at->is_directory(kind_error)) {
-      if (has_text_extension(at->path()) || (!listing.by_name() && !is_stray_link(*at))) {
+      if (has_text_extension(at->path()) || !is_stray_link(*at)) {
         paths.push_back(at->path());
       } else if (skipped.count++ == 0) {
         skipped.example = at->path().string();
@@ -93,18 +91,13 @@ Result<std::vector<Source>> list_folder(const fs::path& folder, const Listing& l
     TESON_TRY(const struct stat info, stat_of(path));
     if (S_ISREG(info.st_mode)) sources.push_back(source_of(path, info));
   }
-  if (!listing.by_name())
-    sources =
-        choose_data_files(folder, std::move(sources), listing.options, listing.validation, skipped);
+  sources =
+      choose_data_files(folder, std::move(sources), listing.options, listing.validation, skipped);
   if (!sources.empty()) return sources;
-  return fail(
-      ErrorKind::invalid,
-      fmt::format(
-          "corpus folder '{}' holds no text: expected files ending in {}{}", folder.string(),
-          fmt::join(extensions, ", "),
-          listing.by_name()
-              ? ""
-              : ", .parquet or .arrow, or JSON or CSV with a known field (data.text_field)"));
+  return fail(ErrorKind::invalid,
+              fmt::format("corpus folder '{}' holds no text: expected files ending in {}, .parquet "
+                          "or .arrow, or JSON or CSV with a known field (data.text_field)",
+                          folder.string(), fmt::join(extensions, ", ")));
 }
 
 // Megatron's two files are named by either of them, or by their common prefix.
@@ -117,7 +110,7 @@ fs::path megatron_tokens_or(const fs::path& path) {
 }
 
 Result<std::vector<Source>> list_path(const fs::path& named, const Listing& listing) {
-  const fs::path path = listing.by_name() ? named : megatron_tokens_or(named);
+  const fs::path path = megatron_tokens_or(named);
   TESON_TRY(const struct stat info, stat_of(path));
   if (S_ISDIR(info.st_mode)) return list_folder(path, listing);
   if (S_ISREG(info.st_mode)) return std::vector<Source>{source_of(path, info)};
@@ -159,12 +152,6 @@ Result<std::vector<Source>> list_one(const std::string& name, const Listing& lis
 }
 
 }  // namespace
-
-SourceKind kind_of(const Source& source) {
-  const std::string extension = unpacked_name(source.path).extension().string();
-  if (extension == ".jsonl" || extension == ".ndjson") return SourceKind::json_lines;
-  return extension == ".bin" ? SourceKind::tokens : SourceKind::text;
-}
 
 Result<std::vector<Source>> list_sources(const CorpusOptions& options, SkippedFiles* skipped) {
   if (options.sources.empty()) {

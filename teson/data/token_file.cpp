@@ -116,9 +116,9 @@ Result<std::string> read_token_file(const std::string& path, const CorpusOptions
   Documents documents(options, take);
   if (header) {
     bytes.erase(0, header_bytes);
-  } else if (options.version != 1 && MegatronIndex::exists_for(path)) {
+  } else if (MegatronIndex::exists_for(path)) {
     TESON_TRY(layout.token_bytes, documents.use_index_of(path));
-  } else if (options.version != 1) {
+  } else {
     layout.token_bytes = guess_token_bytes(bytes);
   }
   std::uint64_t tokens = 0;

@@ -13,7 +13,7 @@
 #include "teson/base/file.h"
 #include "teson/base/utf8.h"
 #include "teson/data/byte_text.h"
-#include "teson/data/conversation.h"
+#include "teson/data/chatml.h"
 #include "teson/data/json_depth.h"
 #include "teson/data/listed_tokens.h"
 
@@ -178,14 +178,9 @@ Result<Tokenizer> TokenizerConfig::tokenizer(std::string json, std::string_view 
 }
 
 TokenizerConfig TokenizerConfig::or_else(const TokenizerConfig& other) const {
-  Json all = *other.without_listed_tokens().all_;
-  all.update(*all_);
-  return TokenizerConfig(std::move(all));
-}
-
-TokenizerConfig TokenizerConfig::without_listed_tokens() const {
-  Json all = *all_;
+  Json all = *other.all_;
   all.erase("listed_tokens");
+  all.update(*all_);
   return TokenizerConfig(std::move(all));
 }
 

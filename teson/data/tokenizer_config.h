@@ -40,8 +40,6 @@ class TokenizerConfig {
 
   /// With the parts of `other` that this one lacks, except for its listed tokens.
   TokenizerConfig or_else(const TokenizerConfig& other) const;
-  /// For a tokenizer.json that counts as written, as before data.version 3.
-  TokenizerConfig without_listed_tokens() const;
   /// An empty `source` removes the template, so that the built-in one is used.
   TokenizerConfig with_chat_template(const std::string& source) const;
   /// For a model that has learned to end with `stops`, and perhaps with the built-in template.

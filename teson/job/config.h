@@ -129,10 +129,12 @@ struct TrainSection {
   std::string init_revision;
   std::optional<double> flops_per_token;  ///< forward and backward; unset: counted for the Llama
   std::optional<double> peak_tflops;      ///< of one worker's device; unset: by the GPU's name
-  /// Settled before workers start. Unset: hooks, and every worker builds the whole module.
+  /// Settled before workers start. Unset: "auto".
   std::optional<Route> route;
-  /// The rules of training, which a run keeps, since newer ones would change its bits. Settled
-  /// before workers start; a run that has none recorded began with 1.
+  /// The run began before every Python model had a route. Its workers build the whole module as
+  /// plain PyTorch does, since its frozen random weights are not stored, and must come out alike.
+  std::optional<bool> plain_build{};
+  /// Settled before workers start; a run that has none recorded began with 1 (train_version.h).
   std::optional<int> version{};
   /// On GPUs. Settled before workers start; a run that has none recorded began without them.
   std::optional<bool> fused_kernels{};

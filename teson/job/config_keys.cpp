@@ -277,9 +277,7 @@ std::vector<ConfigKey> data_keys() {
           "Global batches to leave out, in ascending order: [\"1200-1400\", \"2001\"]. Batch N is "
           "what step N gets when nothing is skipped."),
       KEY(data.version, free, whole(1, 3),
-          "Preprocessing version, pinned per run: docs/formats/tokens.md. Version 1 excludes "
-          "data.validation, ignore_fields, keep_duplicates, document_masking, chat_template and "
-          "parse_special_tokens.",
+          "Recorded by the run; do not set it. See docs/formats/tokens.md.",
           "that of the run or of data.prepared, or else 3"),
   };
 }
@@ -361,13 +359,13 @@ std::vector<ConfigKey> train_keys() {
       KEY(train.threads, identity, whole(1, 1024), "CPU threads per worker; affects rounding."),
       KEY(train.memory_budget, free, above(0, 1e15),
           "Memory limit per worker in bytes, such as 12e9. A run estimated to exceed it does not "
-          "start. Not checked for a C++ module, or a Python module without train.route.",
+          "start. Not checked for a C++ module.",
           "the GPU's memory, or host memory / workers"),
       recompute_key(),
       KEY(train.device, plan, any,
           "cuda covers NVIDIA and AMD GPUs (docs/guides/gpu.md); not with the debug engine. auto: "
           "cuda if "
-          "the launching host has a GPU, but cpu for a Python model.module without train.route; "
+          "the launching host has a GPU; "
           "pinned per run."),
       KEY(train.compute, identity, any,
           "Forward and backward dtype. bf16 is mixed precision: master weights, gradient reduction "
@@ -382,13 +380,12 @@ std::vector<ConfigKey> train_keys() {
           "\"graph\", or \"eager\" if the run began with it"),
       KEY(train.route, plan, any,
           "How a Python model runs. compiler: exported to a graph. hooks: eagerly, sharded by "
-          "module hooks. auto: the compiler where it can serve; pinned per run. Unset differs from "
-          "hooks: see \"Without a route\" in docs/guides/own_model.md.",
-          "\"auto\", but unset for a model.module in a TOML file"),
+          "module hooks. auto: the compiler where it can serve; pinned per run.",
+          "\"auto\""),
+      KEY(train.plain_build, free, any,
+          "Recorded by a run that began without a train.route; do not set it.", "false"),
       KEY(train.version, free, whole(1, newest_train_version),
-          "Version of the training rules, pinned so that a resumed run stays bitwise identical: "
-          "docs/reference/compatibility.md.",
-          "that of the run, or else 4"),
+          "Recorded by the run; do not set it.", "that of the run, or else 4"),
       KEY(train.evaluate_batches, free, whole(0, 1 << 20),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       KEY(train.nan_limit, plan, whole(1, 1 << 20),

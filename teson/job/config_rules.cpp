@@ -150,19 +150,6 @@ void check_data(const Config& config, Problems& out) {
          "needs a corpus or data.dataset, since data.function has no end; give train.steps"});
   if (const auto skipped = SkippedBatches::parse(data.skip_batches); !skipped)
     out.push_back({{"data.skip_batches"}, skipped.error().message});
-  if (!data.assistant_only_loss && data.version.value_or(3) < 3)
-    out.push_back({{"data.assistant_only_loss", "data.version"}, "false needs data.version = 3"});
-  if (data.version != 1) return;
-  for (const auto& [key, is_set] :
-       {std::pair("data.validation", !data.validation.empty()),
-        std::pair("data.ignore_fields", !data.ignore_fields.empty()),
-        std::pair("data.keep_duplicates", data.keep_duplicates),
-        std::pair("data.document_masking", data.document_masking == true),
-        std::pair("data.packing", data.packing == false),
-        std::pair("data.chat_template", !data.chat_template.empty()),
-        std::pair("data.parse_special_tokens", data.parse_special_tokens)}) {
-    if (is_set) out.push_back({{key, "data.version"}, "needs data.version = 2 or later"});
-  }
 }
 
 void check_python_batches(const Config& config, Problems& out) {

@@ -11,7 +11,7 @@ namespace {
 
 // In the order of ModelKind, which is also that of the table's columns. A script has none.
 constexpr std::array kind_names = {"the built-in model", "a C++ module", "a compiled Python model",
-                                   "the hooks route", "a Python model without train.route"};
+                                   "the hooks route"};
 
 enum class Support : std::uint8_t {
   no,
@@ -35,23 +35,22 @@ const FeatureRow& row_of(Feature feature) {
   constexpr auto use_python = "set train.init_from, or a model.module in Python";
   // clang-format off
   static constexpr FeatureRow table[] = {
-      {sharded_gradients, "ZeRO-2 and ZeRO-3",             {graph, graph, yes, yes, yes}},
-      {model_parallelism, "model parallelism",             {graph, graph, graph, no, no},
+      {sharded_gradients, "ZeRO-2 and ZeRO-3",             {graph, graph, yes, yes}},
+      {model_parallelism, "model parallelism",             {graph, graph, graph, no},
        R"(set train.route = "auto" or "compiler")"},
-      {overlap,           "overlapped all-reduce",         {graph, graph, graph, yes, no}},
-      {full_recompute,    "full activation checkpointing", {not_eager, not_eager, yes, yes, yes}},
-      {conversations,     "SFT and document masking",      {yes, no, yes, yes, yes}},
-      {lora,              "LoRA",                          {base_model, no, yes, yes, yes},
+      {overlap,           "overlapped all-reduce",         {graph, graph, graph, yes}},
+      {full_recompute,    "full activation checkpointing", {not_eager, not_eager, yes, yes}},
+      {conversations,     "SFT and document masking",      {yes, no, yes, yes}},
+      {lora,              "LoRA",                          {base_model, no, yes, yes},
        use_python},
-      {python_functions,  "a loss or batches from Python", {base_model, no, yes, yes, yes},
+      {python_functions,  "a loss or batches from Python", {base_model, no, yes, yes},
        use_python},
-      {generation,        "export and generation",         {yes, no, yes, yes, yes}},
-      {default_gpus,      "GPUs by default",               {yes, yes, yes, yes, no}},
-      {memory_check,      "a memory check before the run", {yes, no, yes, yes, no}},
-      {plan_command,      "teson plan",                    {yes, no, yes, yes, yes}},
-      {graph_command,     "teson graph",                   {yes, no, no, no, no},
+      {generation,        "export and generation",         {yes, no, yes, yes}},
+      {memory_check,      "a memory check before the run", {yes, no, yes, yes}},
+      {plan_command,      "teson plan",                    {yes, no, yes, yes}},
+      {graph_command,     "teson graph",                   {yes, no, no, no},
        "it shows only the built-in model"},
-      {debugging,         "--debug",                       {no, no, yes, yes, yes},
+      {debugging,         "--debug",                       {no, no, yes, yes},
        "use --debug-graph", "{name} is for Python models, and this is {kind}"},
   };
   // clang-format on
@@ -68,8 +67,6 @@ ModelKind model_kind(const Config& config) {
   if (is_script(config)) return ModelKind::script;
   if (config.model.module.empty()) return ModelKind::built_in;
   if (!is_python_model(config)) return ModelKind::cpp_module;
-  if (!config.train.route && config.model.module != transformers_module)
-    return ModelKind::python_whole;
   return config.train.route == Route::hooks ? ModelKind::python_hooks : ModelKind::python_compiled;
 }
 
@@ -78,7 +75,7 @@ std::string_view to_string(Feature feature) {
 }
 
 bool supports(const Config& config, Feature feature) {
-  if (is_script(config)) return feature == Feature::overlap || feature == Feature::default_gpus;
+  if (is_script(config)) return feature == Feature::overlap;
   const Support support = row_of(feature).kinds.at(column_of(config));
   const EngineKind engine = config.train.engine.value_or(EngineKind::graph);
   return support == Support::yes || (support == Support::graph && engine == EngineKind::graph) ||

@@ -14,7 +14,6 @@ enum class ModelKind : std::uint8_t {
   cpp_module,       ///< the program that model.module names
   python_compiled,  ///< exported to our graph
   python_hooks,     ///< run eagerly, and sharded by hooks on its modules
-  python_whole,     ///< the same without train.route: every worker first builds the whole module
   script,           ///< any model in a script that has its own loop: `teson launch`
 };
 
@@ -36,7 +35,6 @@ enum class Feature : std::uint8_t {
   lora,
   python_functions,
   generation,
-  default_gpus,  ///< not for jobs that may date from when all Python models ran on CPUs
   memory_check,  ///< and automatic buckets: the parameters are known before workers start
   plan_command,
   graph_command,

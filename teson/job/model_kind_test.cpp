@@ -21,15 +21,14 @@ using Sets = std::vector<std::string>;
 using FeatureTable = std::map<std::string, std::vector<std::string>>;
 
 constexpr std::string_view table_heading =
-    "| feature | built-in | C++ module | Python, compiled | Python, hooks | Python, no route |";
+    "| feature | built-in | C++ module | Python, compiled | Python, hooks |";
 
 // A job for each column under that heading.
-std::array<Sets, 5> jobs_by_column() {
+std::array<Sets, 4> jobs_by_column() {
   return {{{},
            {"model.module=./program"},
            {"model.module=my.py:Net", "train.route=compiler"},
-           {"model.module=my.py:Net", "train.route=hooks"},
-           {"model.module=my.py:Net"}}};
+           {"model.module=my.py:Net", "train.route=hooks"}}};
 }
 
 Config job_with(const Sets& sets) {
@@ -81,7 +80,7 @@ TEST(ModelKind, follows_from_the_module_and_the_route) {
   EXPECT_EQ(model_kind(job_with({})), built_in);
   EXPECT_EQ(model_kind(job_with({"train.init_from=base"})), built_in);
   EXPECT_EQ(model_kind(job_with({"model.module=./program", "train.route=hooks"})), cpp_module);
-  EXPECT_EQ(model_kind(job_with({"model.module=my.py:Net"})), python_whole);
+  EXPECT_EQ(model_kind(job_with({"model.module=my.py:Net"})), python_compiled);
   EXPECT_EQ(model_kind(job_with({"model.module=my.py:Net", "train.route=hooks"})), python_hooks);
   EXPECT_EQ(model_kind(job_with({"model.module=my.py:Net", "train.route=auto"})), python_compiled);
   EXPECT_EQ(model_kind(job_with({"model.module=teson.hf:causal_lm", "train.init_from=base"})),
@@ -99,9 +98,6 @@ TEST(ModelKind, a_refusal_names_the_key_the_cause_and_the_feature) {
            {{cpp, "data.dataset=my.py:data"}, "data.dataset: a C++ module does not support a loss"},
            {{cpp, "data.document_masking=true"}, "a C++ module does not support SFT and document"},
            {{cpp, "train.generate_tokens=1"}, "a C++ module does not support export and gener"},
-           {{python, "cluster.tensor_parallel=2"},
-            "cluster.tensor_parallel: a Python model without train.route does not support model "
-            "parallelism; set train.route"},
            {{python, "train.route=hooks", "cluster.pipeline_parallel=2"},
             "cluster.pipeline_parallel: the hooks route does not support model parallelism"},
            {{python, "train.route=auto", "train.engine=eager", "cluster.context_parallel=2"},

@@ -110,8 +110,6 @@ std::vector<ConfigProblem> check_experts(const Config& config) {
   }
   const ModelKind kind = model_kind(config);
   if (kind == ModelKind::script) return {};
-  if (kind == ModelKind::python_whole)
-    return {{{key, "train.route"}, R"(needs train.route = "auto" or "hooks")"}};
   if (kind == ModelKind::cpp_module ||
       (kind == ModelKind::built_in && config.train.init_from.empty())) {
     return {{{key},

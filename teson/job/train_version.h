@@ -2,7 +2,8 @@
 
 namespace teson::job {
 
-/// The train.version of a new run. docs/reference/compatibility.md has the rules of each version.
+/// The train.version of a new run. Runs of every version train by the same rules. Only version 1
+/// has other parameters: the language model alone of a multimodal base model.
 inline constexpr int newest_train_version = 4;
 
 }  // namespace teson::job

@@ -114,8 +114,7 @@ BucketModel::BucketModel(const job::Config& config, const Model& model, const Pl
       cluster_(config.cluster),
       shards_weights_(placement.weights),
       on_device_(speed.on_device),
-      writes_bf16_(on_device_ && !model.has_hooks && config.train.version >= 4 &&
-                   config.train.compute == job::Compute::bf16),
+      writes_bf16_(on_device_ && !model.has_hooks && config.train.compute == job::Compute::bf16),
       waves_(Mesh(config, placement).waves),
       microbatches_(config.batch.microbatches),
       stages_(stages_of(config, model, speed.flop_s)) {

@@ -489,54 +489,6 @@ TEST_F(TrainerTest, a_rank_that_dies_at_a_transfer_takes_its_group_along_and_no_
   }
 }
 
-// Answers of few letters, some more frequent than others, to questions of many.
-std::string conversations() {
-  std::string lines;
-  CounterRandom random({1});
-  for (int i = 0; i < 600; ++i) {
-    std::string question, answer;
-    for (int letter = 0; letter < 100; ++letter) {
-      question += static_cast<char>('a' + random.below(20));
-      answer += static_cast<char>('v' + std::min(random.below(5), random.below(5)));
-    }
-    lines += fmt::format(
-        R"({{"messages": [{{"role": "user", "content": "{}"}}, {{"role": "assistant", "content": "{}"}}]}})"
-        "\n",
-        question, answer);
-  }
-  return lines;
-}
-
-TEST_F(TrainerTest, of_conversations_any_mesh_learns_the_answers_alone) {
-  const TestFolder chat;
-  data::PrepareOptions options{.folder = chat.path() / "corpus", .vocabulary_size = 259};
-  options.corpus.sources = {chat.write("chat.jsonl", conversations())};
-  options.corpus.json_field = "messages";
-  options.corpus.version = 1;  // they are longer than a sequence, and are cut into windows
-  const auto prepared = data::prepare(options);
-  ASSERT_TRUE(prepared) << prepared.error().message;
-  const auto before = std::exchange(corpus, options.folder);
-  config.optimizer.learning_rate = 1;
-  const auto alone = run_group(0, 1);
-  const job::RunEnd expected = diary->take_finish();
-  alone->end();
-  // With P(letter k) = (9 - 2k) / 25, and one end to 100 letters.
-  double entropy = 0;
-  for (const double chance : {9 / 25.25, 7 / 25.25, 5 / 25.25, 3 / 25.25, 1 / 25.25, 0.25 / 25.25})
-    entropy -= chance * std::log(chance);
-  EXPECT_NEAR(prepared->manifest().train_entropy, entropy, 0.01);
-  EXPECT_NEAR(late_loss(*alone->ranks.front()), entropy, 0.1);
-  const std::pair<int, int> meshes[] = {{1, 4}, {3, 1}, {2, 2}};
-  for (const auto& [replicas, shards] : meshes) {
-    config.optimizer.learning_rate = 1;
-    const job::RunEnd finish = finish_of(run_groups(replicas, shards));
-    EXPECT_EQ(finish.weights_sha256, expected.weights_sha256) << replicas << " x " << shards;
-    TearDown();
-    SetUp();
-  }
-  corpus = before;
-}
-
 TEST_F(TrainerTest, wherever_a_replica_dies_the_others_finish_the_step_and_a_new_one_catches_up) {
   const std::string expected = finish_alone(1).weights_sha256;
   for (const int shards : {1, 2}) {

@@ -12,7 +12,7 @@
 #include "teson/base/file.h"
 #include "teson/base/json.h"
 #include "teson/data/bpe.h"
-#include "teson/data/conversation.h"
+#include "teson/data/chatml.h"
 #include "teson/weights/base_model.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/safetensors.h"
@@ -108,10 +108,11 @@ Result<nlohmann::json> write_tokenizer(const ModelSource& source, const fs::path
   // Checkpoints of data.version 1 do not hold their template, nor do runs that continue them on
   // text. Those are known by a learned tokenizer, whose BOS is its end of text.
   const bool is_learned = tokenizer.begin_of_text() == tokenizer.end_of_text();
-  if (const auto chatml = data::chat_template(tokenizer);
-      chatml && !config.has_chat_template() && (config.empty() || is_learned))
-    config = config.with_chat_template(*chatml).after_training(
-        "", {std::string(data::turn_names[1])}, tokenizer);
+  const bool has_turns =
+      tokenizer.special(data::turn_names[0]) && tokenizer.special(data::turn_names[1]);
+  if (has_turns && !config.has_chat_template() && (config.empty() || is_learned))
+    config = config.with_chat_template(data::chatml_template)
+                 .after_training("", {std::string(data::turn_names[1])}, tokenizer);
   TESON_TRY_VOID(write_file_atomic(folder / "tokenizer.json", tokenizer.json()));
   TESON_TRY_VOID(
       write_json(folder / "tokenizer_config.json", config.tokenizer_settings(tokenizer)));

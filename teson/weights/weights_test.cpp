@@ -7,7 +7,7 @@
 #include "teson/base/little_endian.h"
 #include "teson/base/test_folder.h"
 #include "teson/data/bpe.h"
-#include "teson/data/conversation.h"
+#include "teson/data/chatml.h"
 #include "teson/weights/export.h"
 #include "teson/weights/hugging_face.h"
 #include "teson/weights/model_source.h"
@@ -144,7 +144,7 @@ TEST(Export, a_tokenizer_that_knows_conversations_has_their_template) {
     const auto settings = read("tokenizer_config.json");
     EXPECT_EQ(settings["eos_token"], "<|endoftext|>");
     EXPECT_EQ(settings.contains("chat_template"), knows);
-    EXPECT_EQ(settings.value("chat_template", ""), data::chat_template(tokenizer).value_or(""));
+    EXPECT_EQ(settings.value("chat_template", ""), knows ? data::chatml_template : "");
     // <|endoftext|>, and <|im_end|>.
     EXPECT_EQ(read("config.json")["eos_token_id"].dump(), knows ? "[256,258]" : "256");
   }

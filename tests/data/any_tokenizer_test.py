@@ -176,9 +176,6 @@ def test_a_missing_library_gets_the_command_that_installs_it(case):
     path = job(case, {"data.corpus": "builtin:tiny", **settings})
     done = teson(case, "prepare", path, status=1, env={"PYTHONPATH": str(case.folder / "shadow")})
     says(done.stderr, "package tokenizers is needed", "-m pip install -r")
-    says(
-        refusal(case, "builtin:tiny", {**settings, "data.version": 1}), "data.version", "WordLevel"
-    )
 
 
 def save_with_files(folder, files):
@@ -230,16 +227,13 @@ def test_tokens_that_other_files_list_are_added_as_in_transformers(case):
 @pytest.mark.slow
 def test_an_export_reads_the_tokens_that_its_run_was_trained_on(case):
     base = save_with_files(case.folder / "base", THINK)(TEXT).input_ids
-    written = tokenizers.Tokenizer.from_file(str(case.folder / "base/tokenizer.json"))
     assert 258 in base
-    for version, expected in (({}, base), ({"data.version": 2}, written.encode(TEXT).ids)):
-        run = f"run{len(version)}"
-        settings = {"train.init_from": "base", "train.steps": 1, "run.dir": run, **version}
-        assert text_ids(case, [TEXT], settings)[0] == pairs([*expected, 256])
-        teson(case, "train", "job.toml")
-        teson(case, "export", run, f"{run}.export")
-        exported = transformers.AutoTokenizer.from_pretrained(case.folder / f"{run}.export")
-        assert exported(TEXT).input_ids == expected
+    settings = {"train.init_from": "base", "train.steps": 1, "run.dir": "run"}
+    assert text_ids(case, [TEXT], settings)[0] == pairs([*base, 256])
+    teson(case, "train", "job.toml")
+    teson(case, "export", "run", "export")
+    exported = transformers.AutoTokenizer.from_pretrained(case.folder / "export")
+    assert exported(TEXT).input_ids == base
 
 
 @pytest.mark.soak

@@ -123,7 +123,6 @@ def test_a_frozen_head_gets_a_stop_token_that_it_knows(case):
     assert "warning" not in said, said
     found, said = chat(**{"lora.modules_to_save": ["lm_head"]})
     assert found == {chatml} and "warning" not in said, (found, said)
-    assert chat(**{"data.version": 2})[0] == {chatml}
     save(case, PLAIN.replace("eos_token", "'<|im_end|>'"), ["<|endoftext|>"], ["<|im_end|>"])
     says(chat()[1], "'<|im_end|>'", "lora.modules_to_save")
     save(case, None, ["<|im_end|>"], ["<|im_start|>"])
@@ -149,44 +148,6 @@ def test_all_tokens_may_carry_loss(case):
     }
     shared = {"data.tokenizer": "model", "data.prepared": "shared"}
     says(refusal(case, "chat.jsonl", shared), "another corpus", "data.assistant_only_loss")
-    old = {"data.assistant_only_loss": False, "data.version": 2}
-    says(refusal(case, "chat.jsonl", old), "needs data.version = 3")
-
-
-def test_version_2_keeps_its_tokens(case):
-    """The expected texts and digests are those of release d91eebb."""
-    for template, tokens, record, expected in [
-        (
-            RESULTS_INSIDE,
-            (["<turn>", "<result>"], []),
-            used_tool("Wait. ", "R"),
-            'user:q<turn>assistant:⟦f<result>("R")Wait. a<turn>⟧',
-        ),
-        (
-            PARTS,
-            (["<done>"], ["<part>"]),
-            calling("Wait."),
-            'user:q<part>assistant:⟦Wait.<part>⟧{"x": 1}<part><done>',
-        ),
-        (
-            LAST_ONLY,
-            (["<return>"], ["<end>"]),
-            turns("q", "a", "r", "b"),
-            "user:q<end>assistant:⟦a⟧<end>user:r<end>assistant:⟦b<return>⟧",
-        ),
-        (ROLES, ROLE_TOKENS, turns("q", "a"), "<user>q<assistant>⟦a⟧"),
-    ]:
-        save(case, template, *tokens)
-        found = masked(case, [record], version=2)[0]
-        assert found == {expected}, found
-    digests = [manifest(case)[name][:16] for name in ("settings", "chat_settings")]
-    assert digests == ["00667dd37b1a5433", "bf25773e4cd72c84"], digests
-    # A job that names no version takes the folder's.
-    shutil.move(case.folder / "runs/run/data", case.folder / "shared")
-    found, said = masked(case, [record], prepared="shared")
-    assert found == {expected} and "encoding" not in said, said
-    says(said, "keeps data.version = 2")
-    assert masked(case, [record])[0] != found and manifest(case)["version"] == 3
 
 
 def test_some_masks_equal_those_of_trl():

@@ -98,7 +98,6 @@ def test_a_changed_parameter_is_refused_on_every_mesh(case):
     ):
         run = case.train(name, sets=job("ChangesLater", *sets), env=environment, status=1)
         assert_says(run, "the forward pass changes the parameter teacher.weight")
-    case.train("older", sets=job("ChangesLater", "train.version=1"))
 
 
 @pytest.mark.soak

@@ -71,10 +71,6 @@ def test_a_resumed_run_keeps_its_route(case):
     assert 'is "compiler", but forward depends on the values' in refused.text(), refused.text()
     assert route_of(first) == "compiler"
     assert sha_of(case.train(sets=sets)) == sha_of(case.train("whole", sets=sets))
-    eager = [each for each in sets if "train.route" not in each]
-    case.train("eager", sets=[*eager, "train.steps=1"])
-    refused = case.train("eager", sets=[*eager, "train.route=compiler"], status=2)
-    assert "began without a route" in refused.text(), refused.text()
 
 
 def losses_of(run):

@@ -60,11 +60,26 @@ def test_it_chats_exports_and_resumes(case):
     assert_as_released(case, "run")
 
 
-def test_its_lost_tokens_are_made_again(case):
+def test_it_resumes_without_its_sources(case):
     unpack(case)
-    shutil.rmtree(case.folder / "run/data")
+    for source in json.loads((case.folder / "run/data/corpus.json").read_text())["sources"]:
+        pathlib.Path(source["path"]).unlink()
     says(train(case, "run"), "resumed from step 2")
     assert_as_released(case, "run")
+
+
+def test_its_lost_tokens_cannot_be_made_again(case):
+    unpack(case)
+    shutil.rmtree(case.folder / "run/data")
+    checkpoints = sorted(case.folder.glob("run/checkpoints/inc-*/*"))
+    says(train(case, "run", status=2), "data.version 1 cannot be made again", "train.init_from")
+    assert checkpoints == sorted(case.folder.glob("run/checkpoints/inc-*/*"))
+
+
+@pytest.mark.parametrize("key", ["data.version", "train.version"])
+def test_a_new_run_cannot_choose_an_earlier_version(case, key):
+    unpack(case)
+    says(train(case, "new", "--set", f"{key}=2", status=2), f"{key}: a new run has the newest")
 
 
 def test_a_new_run_may_share_its_tokens(case):

@@ -9,6 +9,6 @@ TRANSFORMERS_MODULE = "teson.hf:causal_lm"  # job::transformers_module
 MODEL_FILE, WEIGHTS_FILE = "model.json", "model.safetensors"  # docs/formats/model.md
 
 
-def train_version(settings: Settings) -> int:
-    """A run that has none recorded began with 1."""
-    return int(settings.get("train.version") or 1)
+def has_plain_build(settings: Settings) -> bool:
+    """See TrainSection::plain_build. Such a run's older checkpoints have no route."""
+    return settings["train.route"] is None or bool(settings.get("train.plain_build"))

@@ -1,7 +1,6 @@
 """A user's module as the step loop needs it: weights in one array, gradients added to a buffer, random numbers from a seed."""
 
 import ctypes
-from contextlib import nullcontext
 from functools import partial
 
 import torch
@@ -12,7 +11,6 @@ from teson.training.loss import count_value
 from teson.moe import routing
 from teson.training.models.batch_checks import RepeatedBatch
 from teson.training.models.batches import open_batches
-from teson.training.models.deferred import build_deferred
 from teson.common.devices import open_device, tensor_at
 from teson.training.models.hooks.sharding import Sharding
 from teson.training.models.hooks.buckets import Buckets
@@ -21,9 +19,9 @@ from teson.training.models.hooks.overlap import reporting_backward
 from teson.training.models.hooks.recompute import recompute_blocks
 from teson.training.models.hooks.weights import Weights
 from teson.training.models.lazy import initialize_lazy
-from teson.training.models.mutation import ConstantBuffer, ParameterWatch, buffers_of, refuses_changes
-from teson.training.models.task import Task, build_module
-from teson.training.models.user_code import evaluating, import_all, load, seed_all
+from teson.training.models.mutation import ConstantBuffer, ParameterWatch, buffers_of
+from teson.training.models.task import Task, build_for_training, build_module
+from teson.training.models.user_code import evaluating, load, seed_all
 from teson.common.problems import InputError
 from teson.common.vector_math import choose_vector_kernels
 
@@ -38,11 +36,7 @@ class Engine:
         torch.utils.deterministic.fill_uninitialized_memory = False
         self.settings, self.library = settings, library
         self.bf16 = settings["train.compute"] == "bf16"
-        # Jobs without train.route keep the initial weights and the rounding that they always had.
-        self.has_route = settings["train.route"] is not None
-        if self.has_route:
-            import_all(settings)  # what the user's files draw must not be deferred
-        self.module, initial = build_deferred(lambda: build_module(settings, add_lora)) if self.has_route else (build_module(settings, add_lora), None)
+        self.module, initial = build_for_training(settings, lambda: build_module(settings, add_lora))
         self.task = Task(self.module, settings)
         initialize_lazy(self.task, settings)
         self.batches = open_batches(settings)
@@ -91,7 +85,7 @@ class Engine:
             entry.refresh()
         watch = ParameterWatch(self.module, samples=not call.buckets)
         try:
-            with watch.watching() if refuses_changes(self.settings) else nullcontext():
+            with watch.watching():
                 loss, count = self.whole_pass(call)
             for buffer in self.constants:
                 buffer.check(watch.exposed, call.training)
@@ -99,8 +93,7 @@ class Engine:
             call.is_refused = True
             raise
         if call.training:
-            if self.has_route or call.buckets or self.device != CPU:
-                self.weights.check_in_place()
+            self.weights.check_in_place()
             for index in range(len(self.weights.trained)):
                 call.used[index] = index in self.gradients.used
         call.loss, call.targets = loss.item() if count else 0, count
@@ -156,7 +149,7 @@ class Engine:
 
     def forward(self, batch):
         # The cache would hold a copy of every weight until the forward pass ends.
-        with torch.autocast(self.device.type, torch.bfloat16, enabled=self.bf16, cache_enabled=not self.has_route):
+        with torch.autocast(self.device.type, torch.bfloat16, enabled=self.bf16, cache_enabled=False):
             total, count = self.task(batch)
         return total, count_value(count)
 
@@ -170,7 +163,7 @@ class Engine:
         with torch.autograd.set_multithreading_enabled(False):
             if self.sharding:
                 self.sharding.begin_backward(loss)
-            if listener and count and self.has_route:
+            if listener and count:
                 report = partial(self.library.teson_report_final, ctypes.c_void_p(listener))
                 reporting_backward(loss, self.weights.trained, self.gradients, lambda index: report(ctypes.c_size_t(index)))
             else:

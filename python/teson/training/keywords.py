@@ -44,8 +44,6 @@ def merge(given: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, An
         if not isinstance(degree := keys.get(f"cluster.{name}", 1), int):
             raise TypeError(f"{name}: expected an int, found {degree!r}")
     implied = {}
-    if "model.module" in keys:
-        implied["train.route"] = "auto"
     if keys.get("cluster.shards", 1) * keys.get("cluster.context_parallel", 1) > 1:
         implied["cluster.share"] = "weights"
     return {**implied, **settings, **keys}

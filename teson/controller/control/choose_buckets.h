@@ -14,7 +14,7 @@ namespace teson::cluster {
 ///
 /// The cost model is not used for:
 /// - CPU workers that share memory, or CPU runs on a single host;
-/// - C++ modules and Python modules without a route, which the controller cannot inspect;
+/// - C++ modules, which the controller cannot inspect;
 /// - the hooks route with data.dataset or data.function, whose compute is unknown;
 /// - ZeRO-1 on CPUs or with an eager pass, where no collective overlaps the pass.
 using ChooseBuckets = std::function<plan::BucketSizes(const std::optional<actor::HostMesh>& hosts)>;

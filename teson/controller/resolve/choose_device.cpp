@@ -23,13 +23,6 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
     device = cpu;
     return "";
   }
-  if (!is_wanted && !job::supports(config, job::Feature::default_gpus)) {
-    console::tell(
-        "training on CPUs, although there is a GPU driver: a Python model.module uses GPUs once "
-        "train.route or train.device is set\n");
-    device = cpu;
-    return "";
-  }
   if (is_wanted && over_hosts) return list_gpus();
   const std::string python = job::is_script(config) ? model_python(config).value_or("") : "";
   TESON_TRY(std::string found, describe_gpus(python));

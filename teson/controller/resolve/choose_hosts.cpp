@@ -16,8 +16,8 @@
 namespace teson::cluster {
 namespace {
 
-// GPUs that were asked for are always used. Those that an allocation merely has are used by a job
-// that can, and then never lower its replicas.
+// GPUs that were asked for are always used. Those that an allocation merely has are used too,
+// but never lower its replicas.
 Result<void> use_gpus(Draft& draft) {
   job::Config& config = draft.config;
   HostsWanted& hosts = draft.hosts;
@@ -26,8 +26,7 @@ Result<void> use_gpus(Draft& draft) {
                    : hosts.names.empty() ? own_launcher().allocated_gpus(hosts.count > 0)
                                          : 0;
   const bool is_open = config.train.device == job::DeviceKind::automatic;
-  if (gpus == 0 || (!is_asked && is_open && !job::supports(config, job::Feature::default_gpus)))
-    return {};
+  if (gpus == 0) return {};
   job::Config wanted = config;
   if (draft.before && is_open && recovery_policy(config).owns_ranks &&
       draft.before->train.device != job::DeviceKind::cuda)

@@ -58,7 +58,7 @@ Result<void> keep_version(const char* key, std::optional<int>& given, std::optio
   const int version = recorded.value_or(1);
   if (std::exchange(given, version).value_or(version) == version) return {};
   return fail(ErrorKind::invalid,
-              "{}: the run began with {}, and keeps its tokens and bits; leave the "
+              "{}: the run began with {}, and keeps it; leave the "
               "key out, or name another folder (--run-dir)",
               key, version);
 }

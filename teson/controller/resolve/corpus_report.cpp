@@ -46,20 +46,14 @@ std::string findings(const data::Findings& found) {
   return forms + warnings;
 }
 
-std::string version_warning(data::CorpusOptions options, const data::PreparedCorpus& corpus) {
+std::string version_warning(const data::PreparedCorpus& corpus) {
   if (corpus.manifest().version == 2 && corpus.manifest().has_conversations()) {
     return "warning: this corpus keeps data.version = 2, whose loss masks are wrong for some chat "
            "templates (docs/formats/tokens.md); a new run with a new data.prepared does not\n";
   }
-  if (corpus.manifest().version != 1) return "";
-  options.version.reset();
-  const auto is_misread = [&](const data::CorpusManifest::SourceEntry& entry) {
-    return data::recognise(entry.source, options) != data::kind_of(entry.source);
-  };
-  if (!corpus.train().masked() && std::ranges::none_of(corpus.manifest().sources, is_misread))
-    return "";
-  return "warning: this corpus keeps data.version = 1, which cuts conversations between sequences, "
-         "ignores the model's chat template and reads files by their extension; a new run with a "
+  if (corpus.manifest().version != 1 || !corpus.train().masked()) return "";
+  return "warning: this corpus keeps data.version = 1, which cuts conversations between sequences "
+         "and ignores the model's chat template; a new run with a "
          "new data.prepared does not\n";
 }
 
@@ -68,7 +62,7 @@ std::string version_warning(data::CorpusOptions options, const data::PreparedCor
 std::string describe_corpus(const data::PrepareOptions& options, const data::PreparedCorpus& corpus,
                             bool fresh) {
   const auto& manifest = corpus.manifest();
-  std::string text = findings(manifest.findings) + version_warning(options.corpus, corpus);
+  std::string text = findings(manifest.findings) + version_warning(corpus);
   if (fresh) text += skipped_files(options.corpus);
   if (const auto count = manifest.counts.duplicates; fresh && count > 0) {
     text += fmt::format("corpus: {} left out, the same as an earlier one (data.keep_duplicates)\n",

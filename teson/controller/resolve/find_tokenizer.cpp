@@ -47,10 +47,6 @@ Result<void> check_same_tokens(const job::Config& config, const data::Tokenizer&
   return {};
 }
 
-data::TokenizerConfig of_version(const job::Config& config, const data::TokenizerConfig& settings) {
-  return config.data.version.value_or(3) < 3 ? settings.without_listed_tokens() : settings;
-}
-
 Result<void> read_tokenizer(Pretrained& found, const fs::path& path) {
   TESON_TRY(std::string json, read_file(path, tokenizer_bytes_max));
   TESON_TRY(found.tokenizer, found.tokenizer_config.tokenizer(std::move(json), path.string()));
@@ -69,7 +65,7 @@ Result<void> take_named_tokenizer(Draft& draft, std::size_t& base_tokens) {
     TESON_TRY(const auto own, path.filename() == data::tokenizer_file
                                   ? data::TokenizerConfig::load(path.parent_path())
                                   : Result<data::TokenizerConfig>(data::TokenizerConfig()));
-    found.tokenizer_config = of_version(config, own).or_else(found.tokenizer_config);
+    found.tokenizer_config = own.or_else(found.tokenizer_config);
   }
   TESON_TRY_VOID(read_tokenizer(found, path));
   if (!draft.base_model) return {};
@@ -95,8 +91,7 @@ Result<void> take_tokenizer(Draft& draft, std::size_t& base_tokens) {
       return read_tokenizer(found, kept_tokenizer(config));
   } else if (!config.train.init_from.empty()) {
     TESON_TRY_VOID(open_base_model(draft));
-    TESON_TRY(const auto own, draft.base_model->tokenizer_config());
-    found.tokenizer_config = of_version(config, own);
+    TESON_TRY(found.tokenizer_config, draft.base_model->tokenizer_config());
   }
   if (!config.data.tokenizer.empty()) return take_named_tokenizer(draft, base_tokens);
   if (config.train.init_from.empty()) return {};
@@ -124,18 +119,11 @@ Result<void> take_tokenizer(Draft& draft, std::size_t& base_tokens) {
   return {};
 }
 
-Result<void> admit_library(const job::Config& config, const Pretrained& found) {
-  if (!found.tokenizer || !found.tokenizer->needs_library()) return {};
-  const std::string why = console::printable(found.tokenizer->why_library());
-  if (config.data.version == 1) {
-    return fail(ErrorKind::invalid,
-                "data.version = 1 needs a tokenizer that the built-in BPE can follow "
-                "({}); leave the key out",
-                why);
-  }
+void tell_of_library(const Pretrained& found) {
+  if (!found.tokenizer || !found.tokenizer->needs_library()) return;
   console::tell(
-      "tokenizer: the tokenizers library is used, since the built-in BPE does not fit ({})\n", why);
-  return {};
+      "tokenizer: the tokenizers library is used, since the built-in BPE does not fit ({})\n",
+      console::printable(found.tokenizer->why_library()));
 }
 
 // Sets model.vocabulary if the tokenizer has tokens that the base model has never seen. Its own
@@ -191,7 +179,7 @@ Result<void> take_chat_template(Draft& draft) {
 Result<void> find_tokenizer(Draft& draft) {
   std::size_t base_tokens = SIZE_MAX;
   TESON_TRY_VOID(take_tokenizer(draft, base_tokens));
-  TESON_TRY_VOID(admit_library(draft.config, draft.pretrained));
+  tell_of_library(draft.pretrained);
   TESON_TRY_VOID(take_new_tokens(draft, base_tokens));
   return take_chat_template(draft);
 }

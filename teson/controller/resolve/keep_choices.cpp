@@ -1,10 +1,8 @@
 #include <optional>
 
-#include "teson/base/parse_number.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/controller/resolve/internal/steps.h"
 #include "teson/hosts/launchers/launchers.h"
-#include "teson/hosts/programs.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/recompute.h"
 
@@ -16,7 +14,7 @@ job::DeviceKind presumed_device(const job::Config& config, const std::optional<j
   if (config.train.device != automatic) return config.train.device;
   // Before there was a choice, all runs were on CPUs.
   if (before) return before->train.device == cuda ? cuda : cpu;
-  return has_gpus && job::supports(config, job::Feature::default_gpus) ? cuda : automatic;
+  return has_gpus ? cuda : automatic;
 }
 
 void choose_engine(job::Config& config, const std::optional<job::Config>& before) {
@@ -30,19 +28,10 @@ void choose_engine(job::Config& config, const std::optional<job::Config>& before
     const bool needs_graph =
         job::recomputed_blocks(train.recompute) > 0 || config.cluster.workers_per_lane() > 1 ||
         (config.cluster.shards > 1 && config.cluster.share != job::Share::update);
-    // Releases that always ran eagerly on GPUs recorded "graph" too, but no train.recompute.
-    const bool ran_eagerly =
-        before && before->train.device == job::DeviceKind::cuda && !before->train.recompute;
-    if (needs_graph) {
-      train.engine = train.engine.value_or(graph);
-    } else if (ran_eagerly || (!before && !train.engine)) {
-      train.engine = eager;
-    }
+    if (!train.engine && (needs_graph || !before)) train.engine = needs_graph ? graph : eager;
     train.recompute = train.recompute.value_or(job::Recompute::selective);
   }
-  // A run that records no engine is older than the graph.
-  if (!train.engine)
-    train.engine = before && before->train.engine.value_or(eager) == eager ? eager : graph;
+  if (!train.engine) train.engine = before && before->train.engine == eager ? eager : graph;
 }
 
 Result<void> keep_choices(job::Config& config, const std::optional<job::Config>& before) {
@@ -55,15 +44,20 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
       !job::is_script(config))
     train.fused_kernels = before->train.fused_kernels.value_or(false);
   choose_engine(config, before);
-  if (!before || !job::is_python_model(config) || !job::is_python_model(*before)) return {};
-  // With a route, the module is built in another way, and frozen weights might get other values.
-  if (!before->train.route && train.route == job::Route::compiler) {
-    return fail(ErrorKind::invalid,
-                "train.route: this run began without a route, and stays eager; leave the key out, "
-                "or continue in a new run whose train.init_from names this one");
+  if (!job::is_python_model(config)) return {};
+  train.route = train.route.value_or(job::Route::automatic);
+  if (!before || !job::is_python_model(*before)) return {};
+  if (!before->train.route || before->train.plain_build == true) {
+    if (train.route == job::Route::compiler) {
+      return fail(
+          ErrorKind::invalid,
+          "train.route: this run began without a route, and stays eager; leave the key out, "
+          "or continue in a new run whose train.init_from names this one");
+    }
+    train.route = job::Route::hooks;
+    train.plain_build = true;
   }
-  if (!before->train.route || train.route.value_or(job::Route::automatic) == job::Route::automatic)
-    train.route = before->train.route;
+  if (train.route == job::Route::automatic) train.route = before->train.route;
   if (!config.data.dataset_size && config.data.dataset == before->data.dataset)
     config.data.dataset_size = before->data.dataset_size;
   if (!config.data.packing && before->data.packing == false) config.data.packing = false;

@@ -181,8 +181,6 @@ Result<void> prepare_python_model(Draft& draft) {
   job::Config& config = draft.config;
   if (const int length = config.batch.sequence_length; length > 1 && !job::has_corpus(config))
     console::tell("data:   a sample counts as {} tokens; see batch.sequence_length\n", length);
-  const bool has_route = job::model_kind(config) != job::ModelKind::python_whole;
-  if (!has_route && config.data.dataset.empty()) return {};
   const data::PreparedCorpus* corpus = draft.corpus ? &draft.corpus->corpus : nullptr;
   ExportRequest request{.folder = job::model_dir(config),
                         .resumes = draft.is_resumed,
@@ -196,7 +194,7 @@ Result<void> prepare_python_model(Draft& draft) {
   }
   TESON_TRY(const nlohmann::json found, export_model(config, std::move(request), draft.stop));
   TESON_TRY_VOID(take_data_findings(config, found));
-  if (has_route) TESON_TRY_VOID(take_route(config, found));
+  TESON_TRY_VOID(take_route(config, found));
   if (!config.data.dataset_size) return {};
   TESON_TRY(const auto length, job::length_of_epochs(config, *config.data.dataset_size));
   config.train.steps = length.steps;

@@ -27,6 +27,7 @@
 #include "teson/job/parallel_rules.h"
 #include "teson/job/python_batches.h"
 #include "teson/job/serves_calls.h"
+#include "teson/job/train_version.h"
 #include "teson/weights/provide_base.h"
 
 namespace teson::cluster {
@@ -79,6 +80,16 @@ Result<void> make_absolute(job::Config& config) {
                 path_bytes_max, path->size());
   }
   return {};
+}
+
+// Only a run that an earlier release has begun may have an earlier version.
+Result<void> refuse_earlier_versions(const job::Config& config) {
+  const bool is_old_data =
+      config.data.version.value_or(data::newest_data_version) < data::newest_data_version;
+  if (!is_old_data && config.train.version == job::newest_train_version) return {};
+  if (has_checkpoint(config)) return {};
+  return fail(ErrorKind::invalid, "{}: a new run has the newest version; leave the key out",
+              is_old_data ? "data.version" : "train.version");
 }
 
 // Applies the command line, and refuses its mistakes before the run's folder changes.
@@ -236,7 +247,7 @@ Result<void> describe_for_plan(Draft& draft) {
   TESON_TRY_VOID(job::require(draft.config, job::Feature::plan_command));
   train.compute = job::choose_compute(train.compute, train.device == job::DeviceKind::cuda);
   TESON_TRY(draft.model, describe_model(draft, draft.config));
-  if (draft.model->model.has_hooks && train.route) train.route = job::Route::hooks;
+  if (draft.model->model.has_hooks) train.route = job::Route::hooks;
   if (draft.model->recomputes && !train.recompute) train.recompute = job::Recompute::full;
   return {};
 }
@@ -288,6 +299,8 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
     if (steps.needs != Needs::shape) return fail(found.error());
     draft.base_model_error = found.error();
   }
+  if (purpose == Purpose::train && !draft.is_resumed)
+    TESON_TRY_VOID(refuse_earlier_versions(config));
   // Only the first pod sees whether its run has begun.
   if (!request.options.on) TESON_TRY_VOID(keep_choices(config, draft.before));
   if (steps.launches && purpose != Purpose::dry_run) TESON_TRY_VOID(choose_start(draft));

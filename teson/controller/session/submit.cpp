@@ -85,8 +85,7 @@ Result<void> complete_workload(Submission& submission, const SessionOptions& opt
   }
   // The job itself settles "auto"; the grace period is that of a new run.
   job::Config presumed = config;
-  const bool takes_gpus = gpus > 0 && job::supports(config, job::Feature::default_gpus);
-  if (config.train.device == automatic) presumed.train.device = takes_gpus ? cuda : cpu;
+  if (config.train.device == automatic) presumed.train.device = gpus > 0 ? cuda : cpu;
   submission.grace = expected_grace(presumed);
   submission.words = words_for_job(options, config);
   if (options.rewind) {

@@ -96,8 +96,8 @@ Result<void> optimize(graph::Graph& graph, const job::TrainSection& settings) {
   return {};
 }
 
-void write_gradients(graph::Graph& graph, const job::TrainSection& settings, int microbatches) {
-  if (graph.target == graph::Target::gpu && settings.version >= 4)
+void write_gradients(graph::Graph& graph, int microbatches) {
+  if (graph.target == graph::Target::gpu)
     graph::gpu::write_gradients(graph, /*is_only_pass=*/microbatches == 1);
 }
 

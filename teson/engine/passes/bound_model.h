@@ -59,7 +59,7 @@ std::vector<std::string> passes_left_out(const job::TrainSection& settings);
 /// Runs all other passes.
 Result<void> optimize(graph::Graph& graph, const job::TrainSection& settings);
 /// Follows that for a GPU: graph::gpu::write_gradients, unless the run began without it.
-void write_gradients(graph::Graph& graph, const job::TrainSection& settings, int microbatches);
+void write_gradients(graph::Graph& graph, int microbatches);
 /// Adds the remedy for a model that cannot run as a graph.
 Error suggest_eager(const Error& error);
 

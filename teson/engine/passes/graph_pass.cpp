@@ -183,7 +183,7 @@ Result<void> GraphPass::prepare(const at::Tensor& input, PassKind kind, const Pa
   TESON_TRY(auto graph, part_ ? part_->take_graph(input, kind)
                               : whole_->compile(input, kind == PassKind::training,
                                                 on_cpu ? graph::Target::cpu : graph::Target::gpu));
-  write_gradients(graph, whole_->settings(), microbatches_);
+  write_gradients(graph, microbatches_);
   if (call.sharding != nullptr && !on_cpu) {
     graph::insert_collectives(graph, *call.sharding);
     pass.saves_in_shard = graph::gpu::save_in_shard(graph, *call.sharding) > 0;

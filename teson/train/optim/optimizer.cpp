@@ -77,8 +77,7 @@ Optimizer::Optimizer(const job::Config& config, ShardedState& state, std::vector
     : config_(config), state_(state), rules_(std::move(rules)) {
   for (std::size_t entry = 0; entry < rules_.size(); ++entry) {
     const FlatEntry& parameter = state.layout().entries[entry];
-    if (config.train.version >= 2 && !rules_[entry].decays && is_bias_or_norm(parameter.name))
-      rules_[entry].weight_decay = 0;
+    if (!rules_[entry].decays && is_bias_or_norm(parameter.name)) rules_[entry].weight_decay = 0;
     for (FlatBlock block : state.blocks_of(state.piece_of(parameter))) {
       block.decay = block.decay || rules_[entry].decays;
       blocks_.push_back(block);

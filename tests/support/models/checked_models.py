@@ -252,9 +252,6 @@ def every_change_of_a_parameter_is_refused():
     with ParameterWatch(module := harmless(), samples=True).watching():
         module(*batch(0, 0, 0))
     expect("hooks", harmless)
-    # In an older run, torch.export fails on this, and asks for a bug report.
-    found = outcome(changing(changes[1]), settings={"train.version": 1})
-    assert found.startswith("hooks: torch.export fails") and "issue" not in found, found
 
 
 def hidden_counters_take_hooks():

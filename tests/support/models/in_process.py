@@ -13,7 +13,7 @@ SETTINGS = {
     "model.averaged": ["*running_mean", "*running_var", "*num_batches_tracked"],
     "data.function": "in_process:batch",
     "train.route": "auto",
-    "train.version": 2,
+    "train.version": 4,
     "train.seed": 1,
     "train.steps": 2,
     "train.compute": "fp32",

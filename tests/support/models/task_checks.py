@@ -128,7 +128,7 @@ def trials_of_packing():
         for leak in (0.0, 0.01):
             job = settings(model_module=f"__main__:{kind}({leak}, {width})", model_loss=loss)
             job |= {"batch.sequence_length": 64, "lora.rank": 0, "data.function": ""}
-            job |= {"data.dataset": "", "data.validation_dataset": "", "train.version": 2}
+            job |= {"data.dataset": "", "data.validation_dataset": ""}
             job |= {"model.loss": loss}
             found = try_packing({"settings": job, "tokens": list(range(50)), "padding": 0})
             assert found["is_certain"] and bool(found["problem"]) == bool(leak), (job, found)
@@ -231,7 +231,7 @@ def language_models_on_a_corpus():
     total, count = Task(moe, settings())(tokens)
     torch.testing.assert_close(total / count, entropy(output, tokens[:, 1:]) + output.aux_loss / 2)
     padded = torch.cat([tokens, torch.full((2, 7), ~0)], dim=1)
-    total, count = Task(moe, settings(train_version=2))(padded)
+    total, count = Task(moe, settings())(padded)
     torch.testing.assert_close(total / count, moe(tokens, labels=tokens).loss)
 
 

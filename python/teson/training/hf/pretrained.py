@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from teson.common.mapped_file import weight_files
 from teson.common.problems import InputError, abridged
-from teson.common.settings import Settings, train_version
+from teson.common.settings import Settings
 
 from . import amend, checks
 from .libraries import need
@@ -64,7 +64,7 @@ class Base:
         self.config = _read_config(folder, name)
         autos = [getattr(transformers, auto, None) for auto in _AUTO_CLASSES]
         # Runs of version 1 hold only the language model, if it has a class of its own.
-        if settings and train_version(settings) < 2:
+        if settings and settings.get("train.version") in (None, 1):
             autos = [transformers.AutoModelForCausalLM]
         classes = {auto: class_for(auto, self.config) for auto in autos if auto}
         known = [auto for auto in classes if classes[auto] and classes[auto].can_generate()]

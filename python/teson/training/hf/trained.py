@@ -11,7 +11,7 @@ import torch
 
 from teson.common.mapped_file import weight_files
 from teson.common.problems import InputError
-from teson.common.settings import TRANSFORMERS_MODULE, Settings
+from teson.common.settings import TRANSFORMERS_MODULE, Settings, has_plain_build
 from teson.training.models.deferred import InitialValues, build_deferred
 from teson.training.models.task import build_module
 
@@ -92,7 +92,7 @@ class TrainedModel:
         if problem := self._request.get("base_problem"):
             raise InputError(problem)
         # Frozen random weights must come out as they did on the workers.
-        if self.settings["train.route"]:
+        if not has_plain_build(self.settings):
             return build_deferred(self._build)
         return self._build(), InitialValues()
 

@@ -14,7 +14,6 @@ from torch.utils._pytree import tree_leaves
 
 from teson.common.mapped_file import bytes_of
 from teson.common.problems import InputError
-from teson.common.settings import Settings, train_version
 
 _SAMPLED_BYTES = 1024
 _DATA: Any = torch.Tensor.data
@@ -33,11 +32,6 @@ def changed_parameter(name: str) -> StateChanged:
         "state such as an EMA teacher in buffers that model.averaged names "
         "(docs/guides/own_model.md)"
     )
-
-
-def refuses_changes(settings: Settings) -> bool:
-    """Older runs keep their bits, whatever their forward pass does to parameters."""
-    return train_version(settings) >= 2
 
 
 def _is_plain(x: Any) -> bool:

@@ -9,12 +9,12 @@ from typing import Any, Callable
 
 import torch
 
-from teson.common.settings import TRANSFORMERS_MODULE, Settings, train_version
+from teson.common.settings import TRANSFORMERS_MODULE, Settings, has_plain_build
 from teson.training.loss import IGNORE_INDEX, count_targets, sum_and_count
 
 from . import calling
 from .batches import without_unread_text
-from .mutation import refuses_changes
+from .deferred import InitialValues, build_deferred
 from .user_code import enter_train_mode, import_all, load, seed_all
 
 
@@ -28,8 +28,8 @@ def build_module(
     """Calls model.module with the run's seed, and returns the result in train mode. `add_lora` is
     called if the job has a lora.rank."""
     seed_all(settings["train.seed"] % 2**32)
-    # In jobs from before train.route, what the import draws shifts the initial weights.
-    if settings["train.route"] is not None or settings["data.dataset"]:
+    # In a plain build, what the import draws shifts the initial weights.
+    if not has_plain_build(settings) or settings["data.dataset"]:
         import_all(settings)
     name = settings["model.module"]
     module = load(name)(settings) if name == TRANSFORMERS_MODULE else load(name)()
@@ -39,6 +39,16 @@ def build_module(
         add_lora(module, settings)
     enter_train_mode(module)
     return module
+
+
+def build_for_training(
+    settings: Settings, build: Callable[[], torch.nn.Module]
+) -> tuple[torch.nn.Module, InitialValues]:
+    """Calls `build` as the run's workers do, so that frozen random weights come out alike."""
+    if has_plain_build(settings):
+        return build(), InitialValues()
+    import_all(settings)  # what the user's files draw must not be deferred
+    return build_deferred(build)
 
 
 def split_tokens(batch: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
@@ -60,7 +70,6 @@ class Task(torch.nn.Module):
         self.module = module
         self._from_corpus = has_corpus(settings)
         self._from_function = bool(settings["data.function"])
-        self._skips_padding = train_version(settings) >= 2
         self._sequences: int = settings["batch.sequences"]
         self._default_count = settings["batch.sequences"] * settings["batch.sequence_length"]
         # In a closure, since a loss that is a Module would become a part of this one.
@@ -71,11 +80,8 @@ class Task(torch.nn.Module):
 
         self._forward = calling.Forward(module)
         self._models = calling.transformers_models(module)
-        # A cache changes the rounding, so jobs from before train.route keep theirs.
-        if settings["train.route"] is not None:
-            calling.disable_cache(self._models)
-        if refuses_changes(settings):
-            calling.disable_rescaling(self._models)
+        calling.disable_cache(self._models)
+        calling.disable_rescaling(self._models)
         # Whether the module is called like a transformers model, and what kind that is.
         self._is_transformers = bool(self._models) and not calling.takes_targets(
             self._forward, self._models[0]
@@ -163,7 +169,7 @@ class Task(torch.nn.Module):
 
     def _without_padding(self, tokens: torch.Tensor) -> AbstractContextManager[None]:
         config = self._models[0].config.get_text_config()
-        if not self._skips_padding or not getattr(config, "output_router_logits", False):
+        if not getattr(config, "output_router_logits", False):
             return nullcontext()
         # Padding is what follows a row's last target.
         places = torch.arange(tokens.size(1), device=tokens.device)

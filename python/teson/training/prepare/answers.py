@@ -68,11 +68,8 @@ def _take_anchors(rendered: str) -> tuple[str, dict[int, int]]:
 class Layout:
     """Where the messages of one conversation lie in `text`, its rendering."""
 
-    def __init__(
-        self, template: Template, conversation: Conversation, text: str, version: int
-    ) -> None:
+    def __init__(self, template: Template, conversation: Conversation, text: str) -> None:
         self._template, self._conversation, self._text = template, conversation, text
-        self._version = version
         self.has_unprompted_reasoning = False  # in an answer whose beginning was asked for
         # A template may react to an anchor, above all in a message that was empty or an object.
         for everywhere in (True, False):
@@ -128,7 +125,7 @@ class Layout:
     def begin(self, index: int) -> int:
         begin = self._end_of_prompt(index)
         # This white space is one token with the prompt's last line break.
-        empty = _NO_REASONING.match(self._text, begin) if self._version >= 3 else None
+        empty = _NO_REASONING.match(self._text, begin)
         return empty.end() if empty else begin
 
     def _end_of_prompt(self, index: int) -> int:
@@ -140,7 +137,7 @@ class Layout:
         before, anchor = self._messages[index - 1], self._anchors[index - 1]
         key = before["role"], before["content"].rpartition("\ud801")[2]
         caller = next((i for i in range(index)[::-1] if self._messages[i]["role"] != "tool"), 0)
-        if self._version >= 3 and self._anchors.get(caller, 0) > anchor:
+        if self._anchors.get(caller, 0) > anchor:
             key = key[0], str(index)  # the text of the call stands there too
         if key not in self._headers or not self._text.startswith(self._headers[key], anchor):
             prompt, anchors = self._render(index, prompt=True)
@@ -173,7 +170,7 @@ class Layout:
         there = self._text[position : position + len(tail)]
         # A prompt that ends with <think> has no part in an answer that begins with <table>.
         common = _OPEN_TAG.sub("", os.path.commonprefix([tail, there]))
-        if not prompt or self._version < 3:
+        if not prompt:
             return position + len(common)
         # The answer departs from the prompt. As in TRL, its reasoning then counts as a whole: not
         # at all if the prompt switches it off.

@@ -23,7 +23,6 @@ from .template import GENERATION, Template
 class Rules:
     """The members of CorpusOptions (teson/data/corpus.h) that bear on conversations."""
 
-    version: int = 3
     parse_special_tokens: bool = False
     assistant_only_loss: bool = True
     frozen_head: bool = False
@@ -32,9 +31,8 @@ class Rules:
 def _builtin_source(settings: dict[str, Any], special: SpecialTokens, rules: Rules) -> str:
     """ChatML if the model has its tokens and can learn them; else plain headers and EOS."""
     marks = ("<|im_start|>", "<|im_end|>")
-    cannot_learn = rules.version >= 3 and rules.frozen_head
     if not all(mark in special for mark in marks) or (
-        cannot_learn and marks[1] not in settings["stop_tokens"]
+        rules.frozen_head and marks[1] not in settings["stop_tokens"]
     ):
         marks = ("### ", settings["named_tokens"]["eos_token"])
     values = zip(("text_begins", "turn_begins", "turn_ends"), (settings["begin"], *marks))
@@ -66,12 +64,12 @@ class ChatFormat:
         self._plain = self._with_tools = Template(source, settings["named_tokens"], date)
         if "tool_use" in sources:
             self._with_tools = Template(sources["tool_use"], settings["named_tokens"], date)
-        probes.adapt_to(self._with_tools, rules.version)
+        probes.adapt_to(self._with_tools)
         # A model's configuration may not list the tokens that end an answer and a call.
-        probed, named = (self._plain, self._with_tools, self._special), settings["stop_tokens"]
-        self._ends = probes.TurnEnds(*probed, named)
-        old_stops = [*named, *probes.stops_of_version_2(*probed)]
-        self._stop = any_of(self._ends.stops if rules.version >= 3 else old_stops)
+        self._ends = probes.TurnEnds(
+            self._plain, self._with_tools, self._special, settings["stop_tokens"]
+        )
+        self._stop = any_of(self._ends.stops)
         # What a model that is trained on the rendered samples must be given to chat.
         self.added_template = ""
         self.learned_stops: set[str] = set()
@@ -102,15 +100,11 @@ class ChatFormat:
         rendered = template.render(messages, variables)
         dropped.check_fields(template, sample, rendered, notes)
         text = rendered.replace(GENERATION, "")
-        layout = Layout(template, sample, text, self._rules.version)
+        layout = Layout(template, sample, text)
         dropped.check_contents(sample, layout, text, notes)
         masks = Masks(template, sample, rendered, layout, self._stop)
         missing = self._ends.missing["tool_calls" in messages[-1]] if sample.learned[-1] else ""
-        if self._rules.version < 3:
-            spans = masks.of_version_2()
-            stops = [self._stop.findall(text, *span)[-1:] for span in spans]
-            learns_to_stop = all(stops)
-        elif self._rules.assistant_only_loss:
+        if self._rules.assistant_only_loss:
             spans = masks.of_answers(self._special.pattern)
             if layout.has_unprompted_reasoning:
                 notes.warn(

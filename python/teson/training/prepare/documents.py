@@ -68,10 +68,7 @@ class DocumentReader:
     def _records(self, path: str, kind: str, forms: Forms) -> files.Records:
         size_max = self._options["record_bytes_max"]
         if kind in ("parquet", "arrow"):
-            decodes = self._options.get("version") != 2
-            yield from files.table_records(
-                path, size_max, parquet=kind == "parquet", decodes=decodes
-            )
+            yield from files.table_records(path, size_max, parquet=kind == "parquet")
             return
         with files.open_text(path) as file:
             if kind == "csv":

@@ -291,8 +291,8 @@ def _json_decoder(field: Any) -> Callable[[Any], Any] | None:
     return decode_parts if decoders else None
 
 
-def table_records(path: str, size_max: int, *, parquet: bool, decodes: bool) -> Records:
-    """With `decodes`, JSON that the table's types mark as such is parsed."""
+def table_records(path: str, size_max: int, *, parquet: bool) -> Records:
+    """JSON that the table's types mark as such is parsed."""
     require_version("pyarrow", "15")  # It verifies the checksums of Parquet pages from then on.
     import pyarrow
 
@@ -304,7 +304,7 @@ def table_records(path: str, size_max: int, *, parquet: bool, decodes: bool) -> 
                     if batch.slice(index, 1).nbytes > size_max:
                         raise _too_long(row + index + 1, size_max)
                 names, whole = batch.schema.names, pyarrow.struct(batch.schema)
-                decode = _json_decoder(pyarrow.field("", whole)) if decodes else None
+                decode = _json_decoder(pyarrow.field("", whole))
                 for values in zip(*map(_column_values, batch.columns)):
                     record = dict(zip(names, values))
                     try:

@@ -61,11 +61,6 @@ class Masks:
         masked = [index for index in self._answers(learned=False) if index >= count]
         return _without([(begin, len(self._text))], self._spans(masked, special, []))
 
-    def of_version_2(self) -> list[Span]:
-        indices = self._answers(learned=not self._blocks)
-        spans = [self._layout.answer(index, self._stop) for index in indices]
-        return self._blocks_outside(spans) if self._blocks else spans
-
     def _answers(self, *, learned: bool) -> list[int]:
         return [
             index

@@ -27,14 +27,14 @@ def _calling(arguments: object, content: str | None = "", count: int = 1) -> Mes
     return {"role": "assistant", "content": content, "tool_calls": [call] * count}
 
 
-def adapt_to(template: Template, version: int) -> None:
+def adapt_to(template: Template) -> None:
     """Notes in the template which form of messages it needs."""
 
     def shows(message: Message, text: str = "probe") -> bool:
         return text in _render(template, message)
 
     # Those of some vision models read only a list of parts.
-    if version >= 3 and not shows(_ANSWER):
+    if not shows(_ANSWER):
         parts = {**_ANSWER, "content": [{"type": "text", "text": "probe"}]}
         template.needs_parts = shows(parts) and not shows(parts, "'probe'")
     # DeepSeek's renders calls only in a message whose content is null.
@@ -42,16 +42,8 @@ def adapt_to(template: Template, version: int) -> None:
         template.calls_need_null_content = shows(_calling("probe", None))
     # OpenAI writes a call's arguments as JSON in a string, which most templates would quote.
     template.takes_text_arguments = shows(_calling('{"a":  1}'), '{"a":  1}')
-    if version >= 3 and template.takes_text_arguments:
+    if template.takes_text_arguments:
         template.needs_text_arguments = not shows(_calling({"probe": 1}))
-
-
-def stops_of_version_2(plain: Template, with_tools: Template, special: SpecialTokens) -> list[str]:
-    """What data.version 2 takes for stop tokens, beside those that the model names."""
-    answer = _render(plain, _ANSWER).partition("probe")[2]
-    call = _render(with_tools, _calling({"probe": 1})).partition("probe")[2]
-    ends = special.pattern.findall(answer)[:1]
-    return ends if any(end in call for end in ends) else ends + special.pattern.findall(call)[-1:]
 
 
 class TurnEnds:

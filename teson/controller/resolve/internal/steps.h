@@ -87,7 +87,7 @@ Result<void> keep_base_model(const Draft& draft);
 Result<void> choose_packing(Draft& draft);
 /// Builds a Python model once in a child process, exports it into job::model_dir if the compiler
 /// can serve, and prints the route. Settles train.route and what else follows from the model and
-/// its data. Does nothing for a job that asks for no route and needs nothing settled.
+/// its data.
 Result<void> prepare_python_model(Draft& draft);
 /// The same export without weights and without a run, into an existing `folder`: for a plan.
 Result<void> describe_python_model(const job::Config& config, const std::filesystem::path& folder,

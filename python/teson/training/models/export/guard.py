@@ -9,7 +9,6 @@ import traceback
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 from itertools import count, islice
 from types import FunctionType, SimpleNamespace
 from typing import Any
@@ -48,15 +47,12 @@ def place_in_model(frames: list[traceback.FrameSummary]) -> str:
 
 
 class Guard(TorchFunctionMode):
-    """Watches one forward pass. `check` raises, since a model could swallow an earlier error.
+    """Watches one forward pass. `check` raises, since a model could swallow an earlier error."""
 
-    `is_strict` also refuses a change to a parameter, and looks for state within other objects.
-    """
-
-    def __init__(self, module: torch.nn.Module, is_strict: bool) -> None:
+    def __init__(self, module: torch.nn.Module) -> None:
         super().__init__()
         self.recomputes = False  # the model asks for activation checkpointing
-        self._module, self._is_strict = module, is_strict
+        self._module = module
         self._problems = list(_registered_hooks(module))
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -94,7 +90,7 @@ class Guard(TorchFunctionMode):
             if _KNOWN_FUNCTION not in name:
                 self._note(f"the autograd.Function {name} has its own backward")
 
-        before = _python_state(self._module, self._is_strict)
+        before = _python_state(self._module)
         autograd = torch.autograd
         with ExitStack() as patches:
             for owner, name, replacement in (
@@ -103,11 +99,10 @@ class Guard(TorchFunctionMode):
                 (autograd.graph.saved_tensors_hooks, "__enter__", on_enter),
             ):
                 patches.enter_context(mock.patch.object(owner, name, replacement))
-            if self._is_strict:
-                patches.enter_context(ParameterWatch(self._module).watching())
+            patches.enter_context(ParameterWatch(self._module).watching())
             patches.enter_context(self)
             yield
-        after = _python_state(self._module, self._is_strict)
+        after = _python_state(self._module)
         changed = [name for name in {**before, **after} if after.get(name) != before.get(name)]
         self._problems += [f"forward changes {name}, which a graph would not" for name in changed]
 
@@ -131,10 +126,9 @@ def _registered_hooks(module: torch.nn.Module) -> Iterator[str]:
             yield f"the parameter {name} has a gradient hook"
 
 
-def _python_state(module: torch.nn.Module, opens_objects: bool) -> dict[str, object]:
+def _python_state(module: torch.nn.Module) -> dict[str, object]:
     """Random number generators, and the plain attributes of modules and of the user's files."""
     state: dict[str, object] = {"the state of Python's random": random.getstate()}
-    fingerprint = partial(_fingerprint, opens_objects=opens_objects)
     numpy = sys.modules.get("numpy")
     if numpy is not None:
         state["the state of NumPy's random"] = _fingerprint(numpy.random.mtrand._rand)
@@ -147,10 +141,10 @@ def _python_state(module: torch.nn.Module, opens_objects: bool) -> dict[str, obj
             namespaces[f"{file.__name__}."] = vars(file)
     for prefix, namespace in namespaces.items():
         for name, value in namespace.items():
-            if not name.startswith("__") and (found := fingerprint(value)) is not None:
+            if not name.startswith("__") and (found := _fingerprint(value)) is not None:
                 state[prefix + name] = found
     for kind in {type(part) for part in module.modules()}:
-        state[f"the state of the class {kind.__name__}"] = fingerprint(kind)
+        state[f"the state of the class {kind.__name__}"] = _fingerprint(kind)
     return state
 
 
@@ -174,9 +168,9 @@ def _contents(value: object) -> object:
     return kept
 
 
-def _fingerprint(value: object, depth: int = 2, opens_objects: bool = False) -> object:
+def _fingerprint(value: object, depth: int = 2) -> object:
     """Is equal before and after a pass unless it has changed `value`; None for other objects."""
-    if opens_objects and not isinstance(value, (torch.Tensor, torch.nn.Module)):
+    if not isinstance(value, (torch.Tensor, torch.nn.Module)):
         value = _contents(value)
     if value is None or isinstance(value, (bool, int, float, str)):
         return repr(value)

@@ -20,7 +20,7 @@ import torch
 from teson.common.library import open_library
 from teson.common.problems import InputError, abridged
 from teson.common.replacing import replacing, write_json
-from teson.common.settings import MODEL_FILE, WEIGHTS_FILE, Settings
+from teson.common.settings import MODEL_FILE, WEIGHTS_FILE, Settings, has_plain_build
 from teson.training.hf import add_lora
 from teson.training.models.batch_checks import sample
 from teson.training.models.batches import Batches, open_batches
@@ -79,7 +79,7 @@ class _Exporter:
         self._folder.mkdir(exist_ok=True)
         if not any(entry.kind == "trained" for entry in self._state.entries):
             raise InputError(f"{self._settings['model.module']} has no parameter to train")
-        if self._settings["train.route"] and (names := self._state.shared_memory()):
+        if not has_plain_build(self._settings) and (names := self._state.shared_memory()):
             raise InputError(
                 f"{names[0]} and {names[1]} share memory, but are two parameters; to tie them, "
                 "assign the parameter itself, as in head.weight = embedding.weight"

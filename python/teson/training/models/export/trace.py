@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 
 from teson.common.problems import abridged
 from teson.common.settings import Settings
-from teson.training.models.mutation import StateChanged, changed_parameter, refuses_changes
+from teson.training.models.mutation import StateChanged, changed_parameter
 from teson.training.models.task import Task, has_corpus
 
 from .attention import CausalAttention
@@ -197,7 +197,7 @@ def _problem(node: Node) -> str:
 
 def trace(task: Task, state: State, batch: Any, settings: Settings) -> Trace:
     """Exports the task in its present mode. Raises Unsupported."""
-    guard = Guard(task.module, refuses_changes(settings))
+    guard = Guard(task.module)
     tensors = tensors_of(batch)
     flat = _Flat(task, batch, state.dtype, guard)
     exported = _export(flat, tensors, guard)
@@ -226,7 +226,7 @@ def trace(task: Task, state: State, batch: Any, settings: Settings) -> Trace:
     except (AttributeError, LookupError, RuntimeError, TypeError) as error:
         raise Unsupported(f"its exported graph cannot be converted: {error!r}") from error
     # On fake tensors, some operators leave the version counter alone.
-    for value in inputs if refuses_changes(settings) else ():
+    for value in inputs:
         if value.op == "parameter" and program.is_written(value):
             raise changed_parameter(state.entries[value.args["index"]].name)
     # The trailing calls make each the last of its list, after all writes.

@@ -22,7 +22,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from teson.common.mapped_file import bytes_of
 from teson.common.problems import InputError, abridged, words_of
 from teson.common.settings import Settings
-from teson.training.models.mutation import ParameterWatch, buffers_of, refuses_changes
+from teson.training.models.mutation import ParameterWatch, buffers_of
 from teson.training.models.task import Task, has_corpus
 from teson.training.models.user_code import seed_all
 
@@ -138,7 +138,6 @@ class Comparison:
 
     def __init__(self, task: Task, state: State, settings: Settings) -> None:
         self._task, self._state, self._from_corpus = task, state, has_corpus(settings)
-        self._refuses_changes = refuses_changes(settings)
         self._compared = [entry for entry in state.entries if entry.kind != "frozen"]
         self._averages = [
             b for b in buffers_of(task.module) if state.index_of(b.tensor) is not None
@@ -246,7 +245,7 @@ class Comparison:
         is_bf16 = self._state.dtype == torch.bfloat16
         seed_all(0)
         watch = ParameterWatch(self._task.module, samples=True)
-        with watch.watching() if self._refuses_changes else nullcontext():
+        with watch.watching():
             with torch.autocast("cpu", torch.bfloat16, enabled=is_bf16, cache_enabled=False):
                 loss, count = self._task(batch)
             loss.backward()

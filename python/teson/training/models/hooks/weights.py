@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from teson.common.devices import tensor_at
-from teson.common.settings import Settings, train_version
+from teson.common.settings import Settings
 from teson.moe import experts
 from teson.moe.routing import averaged_buffers
 from teson.training.models.deferred import InitialValues
@@ -31,8 +31,6 @@ def has_bf16_weights(module: torch.nn.Module, settings: Settings) -> bool:
     averaged = averaged_buffers(module, settings)
     return (
         settings["train.compute"] == "bf16"
-        and settings["train.route"] is not None
-        and train_version(settings) >= 3
         and not any(name in averaged for name, _ in module.named_buffers())
         and half > _HALF_SHARE_MIN * sum(p.numel() for p in matrices)
     )
@@ -57,16 +55,13 @@ class Entry:
 
 
 class Weights:
-    """`entries` are in the order of the layout: trained, averaged, frozen.
-
-    Without `initial` the module was built whole, and it keeps its frozen parameters to itself.
-    """
+    """`entries` are in the order of the layout: trained, averaged, frozen."""
 
     def __init__(
         self,
         module: torch.nn.Module,
         averaged: dict[str, torch.Tensor],
-        initial: InitialValues | None,
+        initial: InitialValues,
         settings: Settings,
     ) -> None:
         self._module, self._initial = module, initial
@@ -123,19 +118,13 @@ class Weights:
             place.stored[index] = stored.untyped_storage()._cdata
             self._storages.append(entry.tensor.untyped_storage())
             place.storages[index] = self._storages[-1]._cdata
-        if self._initial is None and device.type == "cpu":
-            return
         placed = {id(entry.tensor) for entry in self.entries}
         for tensor in (*self._module.parameters(), *self._module.buffers()):
             if id(tensor) in placed:
                 continue
-            values = tensor.data
-            if self._initial is not None:
-                values = self._initial.values(values)
-                if values.dtype in _HALF_TYPES:
-                    values = values.to(
-                        torch.bfloat16 if self._stays_half(values) else torch.float32
-                    )
+            values = self._initial.values(tensor.data)
+            if values.dtype in _HALF_TYPES:
+                values = values.to(torch.bfloat16 if self._stays_half(values) else torch.float32)
             tensor.data = values.to(device)
 
     def _point(self, entry: Entry, address: int, device: torch.device) -> torch.Tensor:
@@ -155,7 +144,7 @@ class Weights:
     def draw(self, index: int, first: int, into: torch.Tensor) -> None:
         """Writes the initial values of an entry, from its element `first` on."""
         source = self._sources[index]
-        stored = self._initial.file_range(source) if self._initial else None
+        stored = self._initial.file_range(source)
         if stored is not None:
             place, dtype = stored
             data = place.after(first * dtype.itemsize).read(len(into) * dtype.itemsize)
@@ -165,7 +154,7 @@ class Weights:
         values = self._computed.pop(index, None)
         self._computed.clear()
         if values is None:
-            values = (self._initial.values(source) if self._initial else source).flatten()
+            values = self._initial.values(source).flatten()
         into.copy_(values[first : first + len(into)])
         if first + len(into) < len(values):
             self._computed[index] = values
@@ -195,8 +184,7 @@ class Weights:
     def _shards_frozen(self, tensor: torch.Tensor) -> bool:
         """Norm weights and biases stay whole in fp32, which some kernels need under autocast."""
         return (
-            self._initial is not None
-            and not tensor.requires_grad
+            not tensor.requires_grad
             and type(tensor.data) is torch.Tensor
             and tensor.layout == torch.strided
             and tensor.dtype in (torch.float32, *_HALF_TYPES)
@@ -205,13 +193,8 @@ class Weights:
 
     def _check_trained(self, entry: Entry) -> None:
         tensor = entry.tensor
-        if self._initial is None:
-            is_accepted = tensor.dtype == torch.float32 and tensor.device.type == "cpu"
-            expected = 'torch.float32 on cpu; train.route = "hooks" takes bf16 and fp16 too'
-        else:
-            is_accepted = tensor.dtype in (torch.float32, *_HALF_TYPES) and not tensor.is_meta
-            expected = "fp32, bf16 or fp16 values; build the module on the CPU"
-        if not is_accepted:
+        if tensor.dtype not in (torch.float32, *_HALF_TYPES) or tensor.is_meta:
             raise TypeError(
-                f"parameter {entry.name} is {tensor.dtype} on {tensor.device}, expected {expected}"
+                f"parameter {entry.name} is {tensor.dtype} on {tensor.device}, expected fp32, bf16 "
+                "or fp16 values; build the module on the CPU"
             )

@@ -1,1 +1,1 @@
-teson_folder(base DEPENDS OpenSSL::Crypto PkgConfig::XXHASH fmt::fmt Threads::Threads PRIVATE spdlog::spdlog nlohmann_json::nlohmann_json)
+teson_folder(base DEPENDS OpenSSL::Crypto PkgConfig::XXHASH fmt::fmt Threads::Threads PRIVATE Boost::headers spdlog::spdlog nlohmann_json::nlohmann_json)

@@ -6,8 +6,8 @@
 
 namespace teson {
 
-/// A character as RFC 3629 has it: no surrogates, no overlong forms. Of one that is broken, `bytes`
-/// are those that could have begun a character, at least 1.
+/// A character as RFC 3629 has it: no surrogates, no overlong forms. One that is broken has 1 byte,
+/// or the rest of the text if that ends inside it.
 struct Utf8Character {
   std::size_t bytes = 1;
   char32_t code = 0xFFFD;

@@ -1,1 +1,1 @@
-teson_folder(console CONTROL DEPENDS teson_base)
+teson_folder(console CONTROL DEPENDS teson_base PRIVATE PkgConfig::UTF8PROC)

@@ -1,60 +1,17 @@
 #include "teson/console/terminal_text.h"
 
 #include <algorithm>
-#include <array>
+
+#include <utf8proc.h>
 
 #include "teson/base/utf8.h"
 
 namespace teson::console {
 namespace {
 
-struct Range {
-  char32_t first, last;
-};
-
-constexpr std::array<Range, 14> zero_wide = {{
-    {0x0300, 0x036f},
-    {0x0483, 0x0489},
-    {0x0591, 0x05bd},
-    {0x0610, 0x061a},
-    {0x064b, 0x065f},
-    {0x093c, 0x093c},
-    {0x0e34, 0x0e3a},
-    {0x1ab0, 0x1aff},
-    {0x1dc0, 0x1dff},
-    {0x200b, 0x200f},
-    {0x202a, 0x202e},
-    {0x20d0, 0x20f0},
-    {0xfe00, 0xfe0f},
-    {0xfe20, 0xfe2f},
-}};
-constexpr std::array<Range, 14> two_wide = {{
-    {0x1100, 0x115f},
-    {0x231a, 0x231b},
-    {0x2e80, 0x303e},
-    {0x3041, 0x33ff},
-    {0x3400, 0x4dbf},
-    {0x4e00, 0x9fff},
-    {0xa000, 0xa4cf},
-    {0xac00, 0xd7a3},
-    {0xf900, 0xfaff},
-    {0xfe30, 0xfe6f},
-    {0xff00, 0xff60},
-    {0xffe0, 0xffe6},
-    {0x1f300, 0x1faff},
-    {0x20000, 0x3fffd},
-}};
-
-template <std::size_t N>
-bool in_any(const std::array<Range, N>& ranges, char32_t code) {
-  return std::any_of(ranges.begin(), ranges.end(),
-                     [code](Range range) { return code >= range.first && code <= range.last; });
-}
-
 std::size_t width_of(const Utf8Character& character) {
-  if (!character.valid) return 1;
-  if (in_any(zero_wide, character.code)) return 0;
-  return in_any(two_wide, character.code) ? 2 : 1;
+  return static_cast<std::size_t>(
+      utf8proc_charwidth(static_cast<utf8proc_int32_t>(character.code)));
 }
 
 }  // namespace

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 
+#include <boost/crc.hpp>
 #include <fcntl.h>
 #include <fmt/format.h>
 #include <unistd.h>
@@ -18,24 +19,13 @@ namespace {
 constexpr std::string_view event_file_prefix = "events.out.tfevents.";
 constexpr std::string_view event_file_suffix = ".teson";
 
-// CRC-32C (Castagnoli), reflected.
-constexpr std::array<std::uint32_t, 256> crc_table = [] {
-  std::array<std::uint32_t, 256> table{};
-  for (std::uint32_t byte = 0; byte < 256; ++byte) {
-    std::uint32_t rest = byte;
-    for (int bit = 0; bit < 8; ++bit)
-      rest = rest >> 1 ^ ((rest & 1) != 0 ? 0x82f63b78U : 0);
-    table[byte] = rest;
-  }
-  return table;
-}();
+using Crc32c = boost::crc_optimal<32, 0x1edc6f41, ~0U, ~0U, true, true>;
 
 // Masked as in records, so that a checksum over bytes that hold one is no special number.
 std::uint32_t masked_crc(std::string_view bytes) {
-  std::uint32_t crc = ~0U;
-  for (const char byte : bytes)
-    crc = crc >> 8 ^ crc_table[(crc ^ static_cast<unsigned char>(byte)) & 0xff];
-  crc = ~crc;
+  Crc32c sum;
+  sum.process_bytes(bytes.data(), bytes.size());
+  const std::uint32_t crc = sum.checksum();
   return (crc >> 15 | crc << 17) + 0xa282ead8U;
 }
 

@@ -33,7 +33,7 @@ std::string processor_class([[maybe_unused]] job::Compute compute) {
   if (__builtin_cpu_is("amd")) text += " of AMD";
   if (compute != job::Compute::bf16) return text;
   if (has_bf16_tiles()) {
-    text += " with AMX";
+    text += " with libtorch's AMX kernels";
   } else if (__builtin_cpu_supports("avx512bf16")) {
     text += " with bf16";
   }

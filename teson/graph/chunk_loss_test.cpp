@@ -83,7 +83,7 @@ TEST(ChunkLoss, skips_those_tokens_with_the_products_of_libtorch_too) {
   Graph graph = capture(trained.parameters, tokens, pass, true).value();
   const at::Tensor expected = at::tensor(run(trained, graph, tokens));
   ASSERT_TRUE(run_passes(graph, {"products"}));
-  EXPECT_TRUE(put_in_products(graph, {}));
+  EXPECT_TRUE(put_in_products(graph, nullptr));
   EXPECT_TRUE(at::tensor(run(trained, graph, tokens)).allclose(expected, 1e-4, 1e-4));
 }
 

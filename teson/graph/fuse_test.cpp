@@ -9,10 +9,6 @@
 
 #include "teson/base/random.h"
 #include "teson/graph/loops.h"
-#if defined(__x86_64__)
-#include "teson/graph/internal/bf16_product_loops.h"
-#include "teson/graph/test_amx.h"
-#endif
 #include "teson/graph/test_model.h"
 
 namespace teson::graph {
@@ -88,7 +84,7 @@ TEST(Fuse, a_block_for_gpus_computes_the_same_and_adds_products_to_gradients) {
     const Trained trained = make_block(dtype);
     const at::Tensor tokens = at::randint(vocabulary, {3, 18}, at::kLong);
     std::map<std::string, int> calls;
-    for (const Node& node : expect_right(trained, tokens, nullptr, Target::gpu).nodes)
+    for (const Node& node : expect_right(trained, tokens, Target::gpu).nodes)
       ++calls[node.name()];
     EXPECT_EQ(calls[dtype == at::kFloat ? "aten::addmm_" : "teson::addmm_"], 8);
     EXPECT_EQ(calls["aten::mul.Tensor"], 0);
@@ -105,8 +101,7 @@ TEST(Fuse, norms_for_gpus_keep_their_statistics_in_fp32) {
     return y.to(c10::promoteTypes(y.scalar_type(), at::kFloat)).square().sum({0, 1});
   };
   const Trained trained(model, {{24, 24}, {24}, {24}, {24}}, at::kBFloat16);
-  const Graph graph =
-      expect_right(trained, at::randn({40, 24}, at::kBFloat16), nullptr, Target::gpu);
+  const Graph graph = expect_right(trained, at::randn({40, 24}, at::kBFloat16), Target::gpu);
   int norms = 0;
   for (const Node& node : graph.nodes) {
     if (!node.op || node.name().find("_norm") == std::string::npos) continue;
@@ -117,27 +112,20 @@ TEST(Fuse, norms_for_gpus_keep_their_statistics_in_fp32) {
   EXPECT_EQ(norms, 6);
 }
 
-#if defined(__x86_64__)
-// The head's weight is the embedding, too; the others' gradients are too small for products of our
-// own.
+// The head's weight is the embedding, too.
 TEST(Fuse, a_block_in_bf16_adds_to_fp32_gradients_and_has_our_attention) {
-  const AmxInstructions instructions;
-  const Bf16Loops bf16{bf16_multiply_memory, bf16_multiply};
   at::manual_seed(4);
   const Trained trained = make_block(at::kBFloat16);
   const at::Tensor tokens = at::randint(vocabulary, {3, 18}, at::kLong);
-  const Graph graph = expect_right(trained, tokens, &bf16);
+  const Graph graph = expect_right(trained, tokens);
   if (loops() == nullptr) return;
   std::map<std::string, int> adding, others;
   for (const Node& node : graph.nodes)
     if (node.kernel) ++(node.adds_to.empty() ? others : adding)[node.name()];
-  EXPECT_EQ(adding["product"], 1);
   EXPECT_EQ(adding["embedding_gradient"], 1);
   EXPECT_EQ(others["attention"], 1);
   EXPECT_EQ(others["attention_backward"], 1);
-  EXPECT_GE(others["product"], 8);  // each matrix forward
 }
-#endif
 
 TEST(Fuse, only_the_tanh_form_of_gelu_becomes_a_region) {
   for (const Target target : {Target::cpu, Target::gpu}) {
@@ -149,8 +137,7 @@ TEST(Fuse, only_the_tanh_form_of_gelu_becomes_a_region) {
       // Rows from nearly 0 to far into both tails.
       const at::Tensor input = at::randn({40, 24}) * at::logspace(-4, 2, 40).unsqueeze(1);
       int left = 0;
-      for (const Node& node :
-           expect_right({model, {{37, 24}, {37}, {37}}}, input, nullptr, target).nodes)
+      for (const Node& node : expect_right({model, {{37, 24}, {37}, {37}}}, input, target).nodes)
         left += node.name().starts_with("aten::gelu") ? 1 : 0;
       EXPECT_EQ(left == 0, form == "tanh" && (target == Target::gpu || loops() != nullptr));
     }
@@ -259,7 +246,7 @@ TEST(Fuse, random_models_compute_the_same) {
     expect_right(trained, input);
     // A gradient of model 42 cancels. Its error is 1.1e-5 in the order of a CPU's sums and
     // 1.3e-5 in that of a GPU's.
-    expect_right(trained, input, nullptr, Target::gpu, seed == 42 ? 2e-5 : 1e-5);
+    expect_right(trained, input, Target::gpu, seed == 42 ? 2e-5 : 1e-5);
     if (HasFailure()) break;
   }
 }

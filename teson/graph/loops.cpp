@@ -2,8 +2,6 @@
 
 #include <stdexcept>
 
-#include "teson/base/processor.h"
-
 namespace teson::graph {
 
 const Loops* loops() {
@@ -19,13 +17,6 @@ void refuse_target(std::int64_t target) {
   throw std::out_of_range(
       target < 0 ? "a target of the loss is negative, but not its ignore_index; pad with that"
                  : "a target of the loss exceeds the model's classes; check the labels");
-}
-
-const Bf16Loops* bf16_loops() {
-#if defined(__x86_64__)
-  if (has_bf16_tiles()) return &amx_loops;
-#endif
-  return nullptr;
 }
 
 }  // namespace teson::graph

@@ -119,18 +119,4 @@ extern const Loops avx2_loops, avx512_loops;
 /// The best loops for this processor; null if it has none of the instruction sets.
 const Loops* loops();
 
-/// Products of matrices of bf16, summed in fp32. Numbers are given as their bits.
-struct Bf16Loops {
-  /// Bytes of working memory that a call needs, from a cache line on. Its contents do not matter.
-  long (*multiply_memory)(const ProductShape& shape);
-  /// `result`: bf16; with shape.add it is a gradient, which is fp32.
-  void (*multiply)(const ProductShape& shape, const std::uint16_t* left, const std::uint16_t* right,
-                   void* result, void* memory);
-};
-
-extern const Bf16Loops amx_loops;
-
-/// Null where libtorch's products are as quick.
-const Bf16Loops* bf16_loops();
-
 }  // namespace teson::graph

@@ -47,8 +47,7 @@ bool chunk_loss_in_order(Graph& graph);
 /// without a matrix between.
 bool gradients(Graph& graph);
 
-/// Products of matrices become ours, on processors where libtorch's are slower: in fp32 on those of
-/// AMD, in bf16 on those with AMX. There they add to fp32 gradients, too.
+/// Products of matrices in fp32 become ours on AMD's processors, where libtorch's are slower.
 bool products(Graph& graph);
 
 /// Libtorch's causal attention, forward and backward, becomes ours, which is quicker. It computes

@@ -56,11 +56,11 @@ bool is_from_amd() {
 }
 
 // How many lines of a matrix are left without those at its end that hold only zeros.
-template <typename Word>
-std::int64_t lines_in_use(const void* matrix, std::int64_t lines, std::int64_t length,
+std::int64_t lines_in_use(const float* matrix, std::int64_t lines, std::int64_t length,
                           std::int64_t stride) {
+  using Word = std::uint32_t;
   for (; lines > 0; --lines) {
-    const Word* const line = static_cast<const Word*>(matrix) + (lines - 1) * stride;
+    const Word* const line = reinterpret_cast<const Word*>(matrix) + (lines - 1) * stride;
     const Word bits = std::reduce(line, line + length, Word{}, std::bit_or<Word>());
     if (static_cast<Word>(bits << 1) != 0) break;  // without the sign
   }
@@ -70,13 +70,11 @@ std::int64_t lines_in_use(const void* matrix, std::int64_t lines, std::int64_t l
 // (left, right, perhaps a bias) -> their product, or added to a gradient
 class Product final : public Kernel {
  public:
-  using Multiply = std::function<void(const ProductShape& shape, const std::byte* left,
-                                      const std::byte* right, std::byte* result)>;
+  using Multiply = std::function<void(const ProductShape& shape, const float* left,
+                                      const float* right, float* result)>;
 
   Product(Multiply multiply, const Value& left, const Value& right, const Value& result, bool add)
       : multiply_(std::move(multiply)),
-        bytes_(element_bytes(left.dtype)),
-        result_bytes_(element_bytes(result.dtype)),
         shape_{.rows = left.sizes[0],
                .columns = right.sizes[1],
                .inner = left.sizes[1],
@@ -87,9 +85,9 @@ class Product final : public Kernel {
   std::string name() const override { return "product"; }
 
   void run(std::span<const void* const> arguments, std::span<void* const> results) override {
-    const auto* const left = static_cast<const std::byte*>(arguments[0]);
-    const auto* const right = static_cast<const std::byte*>(arguments[1]);
-    auto* const result = static_cast<std::byte*>(results[0]);
+    const auto* const left = static_cast<const float*>(arguments[0]);
+    const auto* const right = static_cast<const float*>(arguments[1]);
+    auto* const result = static_cast<float*>(results[0]);
     // Threads share out what would else be packed by each of them.
     const bool by_rows = shape_.left.column != 1;
     const ProductShape used = arguments.size() > 2 ? shape_ : without_zeros(left, result);
@@ -103,62 +101,48 @@ class Product final : public Kernel {
       const std::int64_t begin = first * split_unit, end = std::min(count, last * split_unit);
       ProductShape part = used;
       (by_rows ? part.rows : part.columns) = end - begin;
-      std::byte* const to = result + begin * (by_rows ? shape_.result : 1) * result_bytes_;
+      float* const to = result + begin * (by_rows ? shape_.result : 1);
       for (std::int64_t row = 0; arguments.size() > 2 && row < part.rows; ++row) {
         std::copy_n(static_cast<const float*>(arguments[2]) + (by_rows ? 0 : begin), part.columns,
-                    reinterpret_cast<float*>(to) + row * part.result);
+                    to + row * part.result);
       }
-      multiply_(part, left + (by_rows ? begin * shape_.left.row * bytes_ : 0),
-                right + (by_rows ? 0 : begin * shape_.right.column * bytes_), to);
+      multiply_(part, left + (by_rows ? begin * shape_.left.row : 0),
+                right + (by_rows ? 0 : begin * shape_.right.column), to);
     });
   }
 
  private:
   // What remains to be multiplied if `left` ends in zeros, as for tokens without a loss. Writes the
   // other rows of the result.
-  ProductShape without_zeros(const std::byte* left, std::byte* result) const {
-    const auto in_use = bytes_ == 2 ? lines_in_use<std::uint16_t> : lines_in_use<std::uint32_t>;
+  ProductShape without_zeros(const float* left, float* result) const {
     ProductShape used = shape_;
     if (shape_.left.column == 1) {
-      used.rows = in_use(left, shape_.rows, shape_.inner, shape_.left.row);
+      used.rows = lines_in_use(left, shape_.rows, shape_.inner, shape_.left.row);
     } else {
-      used.inner = in_use(left, shape_.inner, shape_.rows, shape_.left.column);
+      used.inner = lines_in_use(left, shape_.inner, shape_.rows, shape_.left.column);
       if (used.inner == 0) used.rows = 0;
     }
-    const std::int64_t row_bytes = shape_.result * result_bytes_;
     if (!shape_.add)
-      std::fill(result + used.rows * row_bytes, result + shape_.rows * row_bytes, std::byte{});
+      std::fill(result + used.rows * shape_.result, result + shape_.rows * shape_.result, 0.0F);
     return used;
   }
 
   Multiply multiply_;
-  std::int64_t bytes_, result_bytes_;  // of an element
   ProductShape shape_;
 };
 
 Product::Multiply multiply_with(const Loops& loops) {
-  return [&loops](const ProductShape& shape, const std::byte* left, const std::byte* right,
-                  std::byte* result) {
-    loops.multiply(shape, reinterpret_cast<const float*>(left),
-                   reinterpret_cast<const float*>(right), reinterpret_cast<float*>(result),
+  return [&loops](const ProductShape& shape, const float* left, const float* right, float* result) {
+    loops.multiply(shape, left, right, result,
                    reinterpret_cast<float*>(working_memory(
                        static_cast<std::size_t>(loops.multiply_memory) * sizeof(float))));
   };
 }
 
-Product::Multiply multiply_with(const Bf16Loops& loops) {
-  return [&loops](const ProductShape& shape, const std::byte* left, const std::byte* right,
-                  std::byte* result) {
-    loops.multiply(shape, reinterpret_cast<const std::uint16_t*>(left),
-                   reinterpret_cast<const std::uint16_t*>(right), result,
-                   working_memory(static_cast<std::size_t>(loops.multiply_memory(shape))));
-  };
-}
-
-void multiply_with_libtorch(const ProductShape& shape, const std::byte* left,
-                            const std::byte* right, std::byte* result) {
-  const auto matrix = [](const std::byte* data, at::IntArrayRef sizes, MatrixStrides strides) {
-    return at::from_blob(const_cast<std::byte*>(data), sizes, {strides.row, strides.column},
+void multiply_with_libtorch(const ProductShape& shape, const float* left, const float* right,
+                            float* result) {
+  const auto matrix = [](const float* data, at::IntArrayRef sizes, MatrixStrides strides) {
+    return at::from_blob(const_cast<float*>(data), sizes, {strides.row, strides.column},
                          at::kFloat);
   };
   matrix(result, {shape.rows, shape.columns}, {shape.result, 1})
@@ -166,39 +150,25 @@ void multiply_with_libtorch(const ProductShape& shape, const std::byte* left,
               matrix(right, {shape.inner, shape.columns}, shape.right), /*beta=*/shape.add ? 1 : 0);
 }
 
-// Empty if the node stays libtorch's. In a sorted head, its GEMMs skip tokens without a loss too.
-Product::Multiply choose_multiply(const OwnProducts& own, at::ScalarType dtype, bool is_in_head) {
-  if (dtype == at::kBFloat16 && own.bf16 != nullptr) return multiply_with(*own.bf16);
-  if (dtype == at::kFloat && own.fp32 != nullptr) return multiply_with(*own.fp32);
-  return dtype == at::kFloat && is_in_head ? multiply_with_libtorch : nullptr;
-}
-
 }  // namespace
 
-bool put_in_products(Graph& graph, const OwnProducts& own) {
+bool put_in_products(Graph& graph, const Loops* own) {
   bool changed = false, is_sorted = false;
   for (Node& node : graph.nodes) {
     is_sorted |= node.name() == "sort_tokens";
     const bool adds = node.name() == "aten::addmm_", has_bias = adds_bias(graph, node);
     if (!adds && !has_bias && node.name() != "aten::mm") continue;
     const std::size_t first = adds || has_bias ? 1 : 0;
-    ValueId to = adds ? node.adds_to[0] : node.results[0];
+    const ValueId to = adds ? node.adds_to[0] : node.results[0];
     const Value &left = graph.at(node.arguments[first].values[0]),
                 &right = graph.at(node.arguments[first + 1].values[0]);
-    if (left.dtype != right.dtype) continue;  // libtorch refuses it
-    const bool is_narrow = left.dtype == at::kBFloat16;
-    auto multiply = choose_multiply(own, left.dtype, is_sorted && node.phase == Phase::forward);
-    if (!multiply) continue;
+    if (left.dtype != at::kFloat || right.dtype != at::kFloat) continue;
+    // In a sorted head, libtorch's GEMMs skip tokens without a loss too.
+    if (own == nullptr && !(is_sorted && node.phase == Phase::forward)) continue;
     if (!fits(left) || !fits(right) || !graph.at(to).contiguous() || left.sizes[0] < rows_min ||
         left.sizes[1] == 0 || right.sizes[1] == 0)
       continue;
-    // Libtorch's products of bf16 cannot add to a gradient, which is fp32.
-    if (const ValueId gradient = is_narrow ? take_from_sum(graph, to) : no_value;
-        gradient != no_value) {
-      to = gradient;
-      node.results.clear();
-      node.adds_to = {gradient};
-    }
+    auto multiply = own != nullptr ? multiply_with(*own) : multiply_with_libtorch;
     node.kernel = std::make_shared<Product>(std::move(multiply), left, right, graph.at(to),
                                             has_bias || !node.adds_to.empty());
     node.op.reset();
@@ -210,7 +180,7 @@ bool put_in_products(Graph& graph, const OwnProducts& own) {
 }
 
 bool products(Graph& graph) {
-  return put_in_products(graph, {is_from_amd() ? loops() : nullptr, bf16_loops()});
+  return put_in_products(graph, is_from_amd() ? loops() : nullptr);
 }
 
 }  // namespace teson::graph

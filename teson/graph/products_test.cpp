@@ -73,7 +73,7 @@ TEST(Products, skip_zeros_at_the_end_of_the_left_factor) {
     const at::Tensor x = at::randn({64, 24});
     x.narrow(0, used, 64 - used).mul_(0);  // some are -0
     Graph graph = trained.captured(x).value();
-    ASSERT_TRUE(put_in_products(graph, {.fp32 = loops()}) && sort_nodes(graph));
+    ASSERT_TRUE(put_in_products(graph, loops()) && sort_nodes(graph));
     std::vector<float> found = run(trained, graph, x);
     const Reference exact(trained, x, at::kDouble);
     for (std::size_t i = 0; i < exact.weights.size(); ++i) {
@@ -95,7 +95,7 @@ TEST(Products, threads_share_them_and_an_embeddings_gradient_without_changing_bi
   const at::Tensor tokens = at::randint(50, {256}, at::kLong);
   Graph graph = trained.captured(tokens).value();
   ASSERT_TRUE(run_passes(graph, {"products", "attention", "fuse"}));
-  ASSERT_TRUE(put_in_products(graph, {.fp32 = loops()}) && sort_nodes(graph));
+  ASSERT_TRUE(put_in_products(graph, loops()) && sort_nodes(graph));
   std::map<std::string, int> kernels;
   for (const Node& node : graph.nodes)
     ++kernels[node.name()];

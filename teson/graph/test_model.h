@@ -83,18 +83,13 @@ inline double error_of(const at::Tensor& found, const at::Tensor& exact) {
 }
 
 /// Loss and gradients are about as near to those in float64 as libtorch's are in the same type.
-/// `bf16`: what multiplies; none: what this processor has. Returns the graph.
+/// Returns the graph.
 inline Graph expect_right(const Trained& trained, const at::Tensor& input,
-                          const Bf16Loops* bf16 = nullptr, Target target = Target::cpu,
-                          double error_floor = 1e-5) {
+                          Target target = Target::cpu, double error_floor = 1e-5) {
   auto graph = trained.captured(input);
   EXPECT_TRUE(graph) << graph.error().message;
   if (!graph) return {};
   graph->target = target;
-  if (bf16 != nullptr) {
-    EXPECT_TRUE(run_passes(*graph, {"products", "attention", "fuse"}));
-    EXPECT_TRUE(put_in_products(*graph, {.bf16 = bf16}) && sort_nodes(*graph));
-  }
   const auto passed = run_passes(*graph);
   EXPECT_TRUE(passed) << passed.error().message << "\n" << to_string(*graph);
   if (!passed) return {};

@@ -5,13 +5,7 @@
 
 namespace teson::graph {
 
-/// Loops that take the place of libtorch's products, by the type of the matrices; null: none do.
-struct OwnProducts {
-  const Loops* fp32 = nullptr;
-  const Bf16Loops* bf16 = nullptr;
-};
-
-/// The pass `products` with other loops than this processor's.
-bool put_in_products(Graph& graph, const OwnProducts& own);
+/// The pass `products` with other loops than this processor's. Null: libtorch multiplies.
+bool put_in_products(Graph& graph, const Loops* own);
 
 }  // namespace teson::graph

@@ -91,14 +91,15 @@ def test_a_module_in_bf16_is_read_in_bf16(case):
     for name in ("in_bf16", "compiled_blocks_in_bf16"):
         run = train(case, job(name, shards=2) + BF16 + ONE_STEP_OF_SGD, apart=True)
         assert_gradient_of_pytorch(name, run, "bf16")
-    earlier = sha_of(train(case, job("in_bf16") + BF16 + ["train.version=2"]))
-    assert earlier == sha_of(train(case, job("widened") + BF16))
-    assert earlier != sha_of(train(case, job("in_bf16") + BF16))
-    averaged = job("averaged_in_bf16") + BF16
-    assert sha_of(train(case, averaged)) == sha_of(train(case, [*averaged, "train.version=2"]))
-    # As in d91eebb, a buffer's second name does not make the weights fp32.
-    shared = [*job("sharing_a_buffer_in_bf16"), *BF16, 'model.averaged=["second"]']
-    assert sha_of(train(case, shared)) != sha_of(train(case, [*shared, "train.version=2"]))
+
+    def sha(name, *sets):
+        return sha_of(train(case, [*job(name), *BF16, *sets]))
+
+    assert sha("in_bf16") != sha("widened")
+    assert sha("averaged_in_bf16") == sha("averaged_widened")
+    # A buffer's second name does not make the weights fp32.
+    second = 'model.averaged=["second"]'
+    assert sha("sharing_a_buffer_in_bf16", second) != sha("sharing_a_buffer_widened", second)
 
 
 @pytest.mark.soak
@@ -116,10 +117,10 @@ def test_weights_in_bf16_have_one_hash_for_every_mesh(case):
 
 @pytest.mark.soak
 def test_weights_in_bf16_halve_the_traffic_of_all_gathers(case):
-    sets = job("wide_in_bf16", shards=4) + BF16 + ["batch.microbatches=1"]
+    sets = [*BF16, "batch.microbatches=1"]
     wide, narrow = (
-        sent_by_a_worker(case, f"version{n}-", [*sets, f"train.version={n}"], harness.APART)
-        for n in (2, 3)
+        sent_by_a_worker(case, f"{name}-", job(name, shards=4) + sets, harness.APART)
+        for name in ("wide", "wide_in_bf16")
     )
     # Forward and backward each gather three quarters of the blocks, at two bytes less.
     saved = 2 * 0.75 * 2 * (32 * 2 * 256 * 512)

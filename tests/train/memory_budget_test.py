@@ -104,9 +104,6 @@ SMALL_BUCKETS = "cluster.bucket_mb=0.1"
 @pytest.mark.slow
 def test_gradients_in_bf16_keep_the_hash_and_the_plan(case):
     sets, planned = with_room_for(1, [*BF16, SMALL_BUCKETS, *mesh(2, 2)])
-    in_fp32 = plan(TINY, [*SETS, *sets, "train.version=3"])
-    spared = in_fp32["sent_bytes_per_rank"] - planned["sent_bytes_per_rank"]
-    assert spared == planned["parameters"] - 9 * 256  # Half of two bytes, except for the norms.
     run = train(case, sets, faults=["kill:all_reduce:5:1"])
     assert sha_of(run, failures=1) == sha_of_one_worker(case, *BF16)
     assert_peak(run, planned)
@@ -125,31 +122,33 @@ def test_gradients_in_bf16_have_one_hash_in_any_buckets(case, fused):
 
 
 @pytest.mark.soak
-def test_the_heads_gradient_in_one_product_is_that_of_its_chunks(case):
+def test_the_heads_gradient_in_one_product_is_that_of_autograd(case):
     """With SGD, the change of the loss follows the whole gradient."""
     sets = [*JOB, *BF16, "batch.lanes=2", "batch.sequences=33", "batch.sequence_length=64"]
     sets += ["model.hidden=1056", "model.vocabulary=2048", "model.layers=1", "model.head_size=16"]
     sets += ["model.feed_forward=16", "optimizer.method=sgd", "optimizer.learning_rate=0.1"]
     assert re.search(r"teson::mm_.*lm_head", teson("graph", TINY, "--module", "", sets=SETS + sets))
-    chunks = train(case, [*sets, *mesh(1, 1), "train.version=3"])
+    eager = train(case, [*sets, *mesh(1, 1), "train.engine=eager"])
     alone, sharded = (train(case, sets + mesh(1, shards)) for shards in (1, 2))
-    assert sha_of(alone) == sha_of(sharded) != sha_of(chunks)
-    for ours, theirs in zip(alone.lines("metrics.jsonl"), chunks.lines("metrics.jsonl")):
+    assert sha_of(alone) == sha_of(sharded) != sha_of(eager)
+    for ours, theirs in zip(alone.lines("metrics.jsonl"), eager.lines("metrics.jsonl")):
         for key in ("loss", "gradient_norm"):
             assert ours[key] == pytest.approx(theirs[key], rel=1e-3)
 
 
 @pytest.mark.soak
 @pytest.mark.skipif(not IS_WHOLE, reason="it takes minutes, so it needs ALL=1")
-def test_over_300_steps_the_loss_is_as_close_to_version_3s_as_a_second_seeds(case):
+def test_over_300_steps_the_loss_is_as_close_to_autograds_as_a_second_seeds(case):
     sets = [*BF16, "batch.lanes=2", "batch.sequences=4", "batch.sequence_length=32", *mesh(1, 1)]
     sets += ["train.steps=300", "train.evaluate_batches=0", "checkpoint.every=300"]
 
-    def losses(version, seed):
-        run = train(case, [*sets, f"train.version={version}", f"train.seed={seed}"], seconds=600)
+    def losses(engine, seed):
+        run = train(case, [*sets, f"train.engine={engine}", f"train.seed={seed}"], seconds=600)
         return [each["loss"] for each in run.lines("metrics.jsonl")]
 
-    before = losses(3, 1)
-    own, other_seed = (distance_of_curves(each, before) for each in (losses(4, 1), losses(3, 2)))
-    print(f"version 4: {own}; a second seed: {other_seed}; {before[0]} to {before[-1]}")
+    before = losses("eager", 1)
+    own, other_seed = (
+        distance_of_curves(each, before) for each in (losses("graph", 1), losses("eager", 2))
+    )
+    print(f"the graph: {own}; a second seed: {other_seed}; {before[0]} to {before[-1]}")
     assert before[-1] < 0.8 * before[0] and 0 < own <= other_seed

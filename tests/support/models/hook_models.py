@@ -123,6 +123,10 @@ def sharing_a_buffer_in_bf16():
     return model
 
 
+def sharing_a_buffer_widened():
+    return sharing_a_buffer_in_bf16().float()
+
+
 def widened():
     return in_bf16().float()
 
@@ -147,6 +151,10 @@ def tangled_in_bf16():
 
 def averaged_in_bf16():
     return Tangled().to(torch.bfloat16)
+
+
+def averaged_widened():
+    return averaged_in_bf16().float()
 
 
 def wide_in_bf16():

@@ -184,4 +184,4 @@ def _fingerprint(value: object, depth: int = 2) -> object:
     if not isinstance(value, _CONTAINERS):
         return None
     parts = islice(value.values() if isinstance(value, dict) else value, _PARTS_MAX)
-    return len(value), depth and [_fingerprint(part, depth - 1, opens_objects) for part in parts]
+    return len(value), depth and [_fingerprint(part, depth - 1) for part in parts]

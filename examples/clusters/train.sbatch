@@ -13,7 +13,9 @@
 
 # Activate your Python environment here, unless it is active in the shell that runs sbatch.
 
-# The first three options keep srun from ending the other launchers when one node is lost.
+# The variable and the first three options keep srun from ending the other launchers when one
+# node is lost, or one process runs out of memory.
+export SLURM_OOM_KILL_STEP=0
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpu-bind=none \
   teson torchrun --run-dir run --same-run --nnodes 2 --nproc-per-node 8 \
   --rdzv-backend c10d --rdzv-endpoint "$(hostname):29500" \

@@ -50,6 +50,15 @@ def make_container(case):
     return command, shutil.copy(TESON, outside)
 
 
+def test_variables_reach_the_job_on_a_site_that_exports_none(case):
+    say = f'echo "$TOKEN $SLURM_OOM_KILL_STEP" > {case.folder}/seen.$RANK'
+    with Slurm(2, case.folder) as slurm:
+        site = slurm.environment() | {"SBATCH_EXPORT": "NONE", "TOKEN": "kept"}
+        words = ["--nnodes=2", "--env=TOKEN", "--no-python", "sh", "-c", say]
+        expect(start(case, *words, prefix=slurm.prefix, **site), 0)
+    assert [(case.folder / f"seen.{rank}").read_text() for rank in "01"] == ["kept 0\n"] * 2
+
+
 def test_a_script_survives_a_kill_in_a_container(case):
     needs_python()
     container, teson = make_container(case)

@@ -113,6 +113,20 @@ def test_a_job_that_is_refused_or_never_starts_is_explained(case):
         assert run.wait().status == 1 and "ended before its hosts joined" in run.text()
 
 
+def test_a_sites_variables_override_neither_arguments_nor_the_environment(case):
+    with login_node(case, 1) as (slurm, programs):
+        body = """
+            job = SlurmJob({"a": 1}, time_limit="7")
+            hosts = job.state().a
+            print("found", *ask(hosts, os.getenv, "MINE"), *ask(hosts, os.getenv, "SLURM_OOM_KILL_STEP"))
+            os.system("squeue --noheader --format=limit=%l")
+            job.kill()
+        """
+        text = programs.run(body, MINE="kept", SBATCH_EXPORT="NONE", SBATCH_TIMELIMIT="3")
+        assert "found kept 0" in text and "limit=7:00" in text, text
+        wait_for_an_empty_queue(slurm, programs)
+
+
 def test_a_job_has_no_secret_and_is_cancelled_after_its_folder_was_removed(case):
     with login_node(case, 1) as (slurm, programs):
         body = """

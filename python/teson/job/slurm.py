@@ -24,9 +24,9 @@ _OF_ENCLOSING_JOB = re.compile(r"(SLURM|SLURMD|SRUN)_(?!CONF|JWT|CLUSTERS).*")
 _OF_TASKS = """SLURM_NTASKS SLURM_NPROCS SLURM_NTASKS_PER_NODE SLURM_NTASKS_PER_GPU
 SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK SLURM_GPUS_PER_TASK SLURM_EXACT
 SLURM_TASKS_PER_NODE SLURM_TRES_BIND SLURM_GPU_BIND""".split()
-# The step outlives any of its agents.
-_SRUN = """srun --no-kill --kill-on-bad-exit=0 --wait=0 --mpi=none --cpu-bind=none --overlap
---ntasks-per-node=1 --export=ALL""".split()
+# The step outlives any of its agents, also under a site's OOMKillStep.
+_SRUN = """env SLURM_OOM_KILL_STEP=0 srun --no-kill --kill-on-bad-exit=0 --wait=0 --mpi=none
+--cpu-bind=none --overlap --ntasks-per-node=1 --export=ALL""".split()
 _NAMED_OPTIONS = {
     "account": "account",
     "cpus_per_task": "cpus-per-task",
@@ -64,9 +64,11 @@ class Slurm(Launcher):
         default = os.getcwd() if client_script else str(self.folder.path)
         logs = os.path.abspath(self.spec.options["log_dir"] or default)
         os.makedirs(logs, exist_ok=True)
-        lines = ["#!/bin/sh", *self._directives(logs), *self._commands(client_script), ""]
+        lines = ["#!/bin/sh", *self._commands(client_script), ""]
+        # A site's SBATCH_* variables override a script's directives, but not the command line.
+        words = ["sbatch", "--export=ALL", *self._options(logs)]
         # A requeued job would hold its nodes again, for a program that may be gone.
-        words = ["sbatch", "--parsable", "--no-requeue", "--no-kill"]
+        words += ["--parsable", "--no-requeue", "--no-kill"]
         words += [f"--job-name={self._name}", f"--nodes={self._nodes}"]
         answer = _run(words, variables, "\n".join(lines))
         # Sites add banners to the answer.
@@ -97,7 +99,7 @@ class Slurm(Launcher):
             words.append(f"--clusters={cluster}")
         return _run(words, {n: v for n, v in os.environ.items() if not _FILTERS.fullmatch(n)})
 
-    def _directives(self, logs: str) -> list[str]:
+    def _options(self, logs: str) -> list[str]:
         options = self.spec.options
         stem = f"{logs.replace('%', '%%')}/slurm_%j_{self._name}"
         words = [f"--output={stem}.out", f"--error={stem}.err"]
@@ -106,13 +108,10 @@ class Slurm(Launcher):
                 words.append(f"--{option}={options[key]}")
         if options["exclusive"]:
             words.append("--exclusive")
-        lines = [f"#SBATCH {shlex.quote(word)}" for word in words]
         for entry in options["slurm_args"]:
-            if entry.startswith("-"):
-                lines.append(f"#SBATCH {entry}")
-            else:
-                lines[-1] += f" {shlex.quote(entry)}"  # the value of the option before
-        return lines
+            # An entry without a dash is the value of the option before.
+            words += shlex.split(entry) if entry.startswith("-") else [entry]
+        return words
 
     def _commands(self, client_script: str | None) -> list[str]:
         # srun does not restart an agent that was killed. In a batch job, whose program may take

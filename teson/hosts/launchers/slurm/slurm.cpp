@@ -154,13 +154,22 @@ std::vector<std::string> allocation_options(const SlurmRequest& request) {
   return options;
 }
 
-// The step outlives any of its agents. `nodes`: 0 for all. It must not be a range, on which
+// The step outlives any of its agents, also under a site's OOMKillStep. Releases before 24.11
+// ignore that variable, but would reject the option. `nodes`: 0 for all. It must not be a range, on which
 // slurmctld 22.05 can crash.
 std::vector<std::string> srun_agents(int nodes, int gpus_per_node, const std::string& script,
                                      const Container& container = {}) {
-  std::vector<std::string> words = {"srun",      "--no-kill",           "--kill-on-bad-exit=0",
-                                    "--wait=0",  "--mpi=none",          "--cpu-bind=none",
-                                    "--overlap", "--ntasks-per-node=1", "--export=ALL"};
+  std::vector<std::string> words = {"env",
+                                    "SLURM_OOM_KILL_STEP=0",
+                                    "srun",
+                                    "--no-kill",
+                                    "--kill-on-bad-exit=0",
+                                    "--wait=0",
+                                    "--mpi=none",
+                                    "--cpu-bind=none",
+                                    "--overlap",
+                                    "--ntasks-per-node=1",
+                                    "--export=ALL"};
   if (nodes > 0) words.push_back(fmt::format("--nodes={}", nodes));
   if (gpus_per_node > 0) words.push_back(fmt::format("--gpus-per-node={}", gpus_per_node));
   append(words, container.srun_options());
@@ -373,8 +382,9 @@ BatchJob batch_job(const job::RunPaths& paths, const SlurmRequest& request) {
   const auto notice = std::max<std::int64_t>(
       notice_seconds_min,
       std::chrono::ceil<std::chrono::seconds>(request.grace).count() + notice_seconds_more);
-  BatchJob job{.command = {"sbatch", "--parsable", "--requeue", "--open-mode=append",
-                           fmt::format("--signal=B:TERM@{}", notice),
+  // The values of --env travel in the environment, which a site's SBATCH_EXPORT may withhold.
+  BatchJob job{.command = {"sbatch", "--parsable", "--requeue", "--export=ALL",
+                           "--open-mode=append", fmt::format("--signal=B:TERM@{}", notice),
                            "--output=" + as_file_pattern(log_file(paths))},
                .notice = std::chrono::seconds(notice)};
   append(job.command, allocation_options(request));

@@ -65,6 +65,9 @@ class SlurmLauncher final : public Launcher {
                     "move {0} to --container='{0}=…'",
                     name);
       }
+      if (name == "--export" && !option.starts_with("--export=ALL") && !hosts.variables.empty())
+        return fail(ErrorKind::invalid,
+                    "--sbatch: {} would withhold the values of --env; leave it out", option);
       for (const char* own : {"--nodes", "--output", "--error", "--signal", "--wrap", "--array"}) {
         if (name != own) continue;
         return fail(ErrorKind::invalid, "--sbatch: leave out {}; teson train decides that itself",

@@ -1,5 +1,5 @@
 cmake_minimum_required(VERSION 3.25)
-project(teson VERSION 0.6.0 LANGUAGES CXX)
+project(teson VERSION 0.7.0 LANGUAGES CXX)
 # In the form of PEP 440. It is empty only in the commit of a release.
 set(teson_version_suffix ".dev0")
 

@@ -135,7 +135,7 @@ class SSHJob(JobTrait):
 class SlurmJob(JobTrait):
     """Submits one batch job for the nodes of all `meshes`, and for `spares` further nodes.
 
-    `slurm_args` are further `#SBATCH` lines. A job that waits in the queue for more than
+    `slurm_args` are further options of sbatch. A job that waits in the queue for more than
     `job_start_timeout` seconds is cancelled. Tesón picks its own ports, and ignores `monarch_port`
     and `bind_to`.
     """

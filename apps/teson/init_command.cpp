@@ -73,7 +73,8 @@ constexpr std::string_view fine_tuning_settings =
 lanes = {lanes:<15} # fixed slices of the global batch; at least replicas x shards
 microbatches = 1        # gradient accumulation steps per lane
 sequences = 1           # microbatch size
-sequence_length = 512   # `teson prepare` counts the conversations that do not fit
+sequence_length = 512
+fit_conversations = true  # raises that length to the longest conversation
 
 [train]
 # Any causal language model on the Hugging Face Hub or in a folder, or a run.

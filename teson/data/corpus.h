@@ -54,6 +54,9 @@ struct CorpusOptions {
 
   bool assistant_only_loss = true;  ///< false: every token of a conversation is a target
   bool frozen_head = false;         ///< the model cannot learn to write a token that is new to it
+  /// A record that would lose part of its meaning is an error. A run that has begun with such
+  /// records only gets a warning, so that its tokens can be made again.
+  bool refuses_losses = true;
 };
 
 /// Ends a document inside a plain text file.

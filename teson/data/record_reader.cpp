@@ -18,6 +18,7 @@ Result<bool> RecordReader::read(const Source& source, SourceKind kind, std::uint
     request["options"] = {
         {"assistant_only_loss", options_.assistant_only_loss},
         {"frozen_head", options_.frozen_head},
+        {"refuses_losses", options_.refuses_losses},
         {"text_field", options_.json_field},
         {"ignore_fields", options_.ignore_fields},
         {"parse_special_tokens", options_.parse_special_tokens},

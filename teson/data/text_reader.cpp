@@ -57,8 +57,8 @@ std::optional<Error> TextReader::check(std::string_view fresh, bool at_end,
     return std::nullopt;
   return Error{ErrorKind::invalid,
                fmt::format("'{}' is not UTF-8: byte 0x{:02x} at offset {} begins no valid "
-                           "character; convert the file "
-                           "(iconv -t UTF-8) or take it out of the corpus",
+                           "character; save it as UTF-8, convert it from its own encoding (iconv "
+                           "-f ENCODING -t UTF-8), or take it out of the corpus",
                            path_, static_cast<unsigned char>(fresh[valid]), begin + valid)};
 }
 

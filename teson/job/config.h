@@ -56,7 +56,8 @@ struct DataSection {
   std::string tokenizer_revision;          ///< of a tokenizer from the Hugging Face Hub
   std::string chat_template;               ///< a Jinja file; empty: the tokenizer's template
   std::vector<std::string> ignore_fields;  ///< of records and messages
-  bool keep_duplicates = false;
+  /// Settled before the corpus is prepared; a run that has none recorded began without them.
+  std::optional<bool> keep_duplicates{};
   bool parse_special_tokens = false;
   std::optional<bool> document_masking;  ///< unset: for conversations, but not for text
   /// The rules that turn files into tokens. Unset: those that the run began with, else the newest.
@@ -86,6 +87,8 @@ struct BatchSection {
   int microbatches = 1;  ///< per lane, accumulated in order
   int sequences = 8;     ///< rows of a microbatch
   int sequence_length = 128;
+  /// Whether a new run raises sequence_length to its longest conversation.
+  std::optional<bool> fit_conversations{};
 };
 
 enum class Mode : std::uint8_t { exact, elastic };

@@ -240,7 +240,9 @@ std::vector<ConfigKey> data_keys() {
           "are detected automatically."),
       KEY(data.ignore_fields, identity, length(0, 256),
           "Record and message fields to drop, such as \"reasoning_content\"."),
-      KEY(data.keep_duplicates, identity, any, "Disable exact deduplication of documents."),
+      KEY(data.keep_duplicates, identity, any,
+          "false leaves out each document that equals an earlier one.",
+          "that of the run, or else true"),
       KEY(data.document_masking, identity, any,
           "Reset attention and positions at document boundaries. Not with C++ modules; for Python "
           "models see docs/guides/python.md.",
@@ -327,6 +329,9 @@ std::vector<ConfigKey> batch_keys() {
       KEY(batch.microbatches, identity, whole(1, 1 << 16), "Gradient accumulation steps per lane."),
       KEY(batch.sequences, identity, whole(1, 1 << 16), "Microbatch size in sequences."),
       KEY(batch.sequence_length, identity, whole(1, 1 << 24), "Tokens per sequence."),
+      KEY(batch.fit_conversations, free, any,
+          "Raise batch.sequence_length until the longest conversation fits; pinned per run.",
+          "true unless batch.sequence_length is set"),
   };
 }
 

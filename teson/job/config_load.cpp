@@ -267,6 +267,9 @@ class Reader {
     };
     if (is_given("checkpoint.every") && !is_given("checkpoint.interval"))
       config_.checkpoint.interval = "off";
+    if (has_corpus(config_) && !is_given("batch.sequence_length") &&
+        !is_given("batch.fit_conversations"))
+      config_.batch.fit_conversations = true;
     // These two end at a rate of their own. Any other min_ratio is then known to be the user's.
     if (OptimizerSection& optimizer = config_.optimizer; !is_given("optimizer.min_ratio")) {
       if (optimizer.schedule == ScheduleKind::linear) optimizer.min_ratio = 0;

@@ -206,7 +206,8 @@ def test_a_downloaded_folder_gives_its_training_split(case):
     for split, texts in {"train": ["a", "b", "a"], "test": ["t", "b"]}.items():
         parquet.write_table(pyarrow.table({"text": texts}), case.folder / split)
         (folder / f"data/{split}-00000-of-00001.parquet").symlink_to(case.folder / split)
-    says(prepare(case, "set", SHORT)[1], "3 skipped", "split left out", "1 document left out")
+    unique = {**SHORT, "data.keep_duplicates": False}
+    says(prepare(case, "set", unique)[1], "3 skipped", "split left out", "1 document left out")
     assert stored_texts(case) == ["a", "b"]
     both = {**SHORT, "data.validation": "set", "data.keep_duplicates": True}
     says(prepare(case, "set", both)[1], "validation document is also in the training data")
@@ -357,19 +358,59 @@ def test_json_in_a_table_is_parsed_at_any_depth(case):
     says(refusal(case, "a.arrow"), "a.arrow' row 1", "expected valid JSON")
 
 
-def test_fields_that_say_what_to_learn_get_a_warning(case):
+def test_a_record_that_would_lose_its_meaning_is_refused(case):
     chat = {"messages": turns("q", "a")}
     records = [
         {"text": "Question? Answer.", "input_ids": [1, 2], "labels": [-100, 2], "id": 1},
         {**chat, "chosen": "good", "rejected": "bad"},
         {**chat, "kto_tag": False},
         {**chat, "images": ["a.png"]},
+        {"question": "Which is a planet?", "choices": ["Sun", "Mars"], "answer": 1},
+        {"prompt": "Two and two are", "completion": " five.", "label": False},
+        {"passage": "The shop closed in May.", "question": "Is it open?", "answer": "No"},
+        {"材料": "这家商店五月已经关门了。", "question": "Is it open?", "answer": "No"},
     ]
+    lost = ["input_ids labels", "chosen rejected", "kto_tag", "images"]
+    lost += ["choices", "label", "passage", "材料"]
+    for record, names in zip(records, lost, strict=True):
+        said = refusal(case, write_lines(case.folder / "a.jsonl", [chat, record]), {})
+        says(said, "line 2", "data.ignore_fields", *(f"'{name}'" for name in names.split()))
     corpus = write_lines(case.folder / "a.jsonl", records)
-    lines = {"input_ids": 1, "labels": 1, "chosen": 2, "rejected": 2, "kto_tag": 3, "images": 4}
-    said = prepare(case, corpus, {"batch.sequence_length": 64})[1]
-    says(said, *(f"line {line}: '{name}' is not used" for name, line in lines.items()))
-    assert "is not used" not in prepare(case, corpus, {"data.ignore_fields": list(lines)})[1]
+    ignored = {"data.ignore_fields": " ".join(lost).split()}
+    assert "warning" not in prepare(case, corpus, ignored)[1]
+
+
+def test_fields_that_only_describe_a_record_are_left_out(case):
+    question = "What is the capital of France?"
+    record = {"messages": turns(question, "Paris"), "prompt": question, "id": "7f3a", "score": 4.5}
+    record |= {"category": "open qa", "url": "https://example.org/a/b?c=d", "tags": ["geo", "eu"]}
+    said = prepare(case, write_lines(case.folder / "a.jsonl", [record]), {})[1]
+    assert "warning" not in said and "not used: 'prompt', 'id'" in said, said
+
+
+def test_a_table_in_another_encoding_is_refused_without_a_guess(case):
+    (case.folder / "a.csv").write_bytes("question,answer\n仓库在哪里,北京\n".encode("gbk"))
+    said = refusal(case, "a.csv", {})
+    says(said, "is not UTF-8", "its own encoding")
+    assert "1252" not in said, said
+
+
+def test_duplicates_and_long_conversations_stay_and_the_run_resumes(case):
+    long = "".join(f"word{number} " for number in range(60))
+    records = [turns("Heads or tails?", "Heads")] * 3 + [turns(long, "Nothing was decided.")]
+    write_lines(case.folder / "a.jsonl", records)
+    (case.folder / "job.toml").write_text(
+        '[data]\ncorpus = "a.jsonl"\nvalidation_fraction = 0\nvocabulary = 260\n'
+        "[batch]\nlanes = 1\nsequences = 1\n[train]\nevaluate_batches = 0\n"
+    )
+    shown_rows = teson(case, "prepare", "job.toml", "--show", "9").stdout
+    assert shown_rows.count("⟦Heads") == 3 and "⟦Nothing was decided." in shown_rows, shown_rows
+    for steps in (1, 2):
+        said = teson(case, "train", "job.toml", "--run-dir=run", f"--steps={steps}").stderr
+        assert "0 too long" in said, said
+    says(said, "resumed from step 1")
+    cut = teson(case, "prepare", "job.toml", "--set=batch.sequence_length=64").stdout
+    says(cut, "1 too long")
 
 
 def test_samples_are_shown_with_their_targets(case):

@@ -21,6 +21,7 @@ OPTIONS = {
     "text_field": "text",
     "ignore_fields": [],
     "parse_special_tokens": False,
+    "refuses_losses": False,
     "record_bytes_max": 1 << 16,
     "chat_format": {
         "templates": {},

@@ -252,7 +252,7 @@ def what_is_left_out_of_a_corpus_is_told(case):
     (folder / "a.txt").write_text("\f".join(f"word{i} and word{i + 1}" * 9 for i in range(200)))
     (folder / "b.txt").write_text("word7 and word8" * 9)
     (folder / "scan.pdf").write_text("no text")
-    sets = SETS + [f'data.corpus=["{folder}"]', "data.vocabulary=100000"]
+    sets = SETS + [f'data.corpus=["{folder}"]', "data.vocabulary=100000", "data.keep_duplicates=false"]
     run = case.train(sets=sets)
     assert "corpus: 2 files taken, 1 skipped that is no text by name, such as '" + str(folder / "scan.pdf") in run.text(), run.text()
     assert "corpus: 1 document left out, the same as an earlier one" in run.text(), run.text()

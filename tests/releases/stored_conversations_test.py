@@ -84,5 +84,10 @@ def test_a_new_run_cannot_choose_an_earlier_version(case, key):
 
 def test_a_new_run_may_share_its_tokens(case):
     unpack(case)
-    says(train(case, "new", "--set", "data.prepared=run/data"), "keeps data.version = 1")
+    says(
+        train(
+            case, "new", "--set", "data.prepared=run/data", "--set", "data.keep_duplicates=false"
+        ),
+        "keeps data.version = 1",
+    )
     assert_as_released(case, "new")

@@ -83,7 +83,8 @@ class Notes:
 
     KINDS_MAX = 256
 
-    def __init__(self) -> None:
+    def __init__(self, *, refuses_losses: bool = True) -> None:
+        self._refuses_losses = refuses_losses
         self.place = ""
         self._notes: dict[str, Note] = {}
         self._of_record: set[str] = set()
@@ -97,6 +98,12 @@ class Notes:
 
     def warn(self, text: str) -> None:
         self._add(text, warning=True)
+
+    def lose(self, text: str) -> None:
+        """The record would be learned without a part of its meaning."""
+        if self._refuses_losses:
+            raise InputError(text)
+        self.warn(text)
 
     def all(self) -> list[Note]:
         return list(self._notes.values())

@@ -3,6 +3,7 @@
 
 #include <nlohmann/json.hpp>
 
+#include "teson/base/ceil_div.h"
 #include "teson/console/output.h"
 #include "teson/console/terminal_text.h"
 #include "teson/controller/resolve/internal/steps.h"
@@ -12,6 +13,8 @@ namespace teson::cluster {
 namespace {
 
 constexpr std::uint64_t trial_tokens = 1024;
+// Kernels and context parallelism prefer such multiples.
+constexpr std::int64_t length_unit = 64;
 
 // 0 if the job cannot be trained at all, which is reported later.
 double sequences_per_epoch(const job::Config& config, const data::PreparedCorpus& corpus) {
@@ -20,6 +23,33 @@ double sequences_per_epoch(const job::Config& config, const data::PreparedCorpus
 }
 
 }  // namespace
+
+Result<void> fit_conversations(Draft& draft) {
+  job::Config& config = draft.config;
+  if (draft.is_resumed || config.batch.fit_conversations != true) return {};
+  const data::PreparedCorpus& corpus = draft.corpus->corpus;
+  std::int64_t length = 0;
+  for (const auto split : {corpus.train_conversations(), corpus.validation_conversations()}) {
+    // The last token is only a target.
+    for (const data::IndexedConversation& conversation : split)
+      length = std::max(length, std::int64_t{conversation.tokens} - 1);
+  }
+  if (length <= config.batch.sequence_length) return {};
+  const auto context = config.train.init_from.empty() ? std::nullopt : config.model.context;
+  if (context && length > *context) {
+    return fail(ErrorKind::invalid,
+                "the longest conversation needs {} tokens, but the model's context has {}. Remove "
+                "such conversations, or have them cut: set batch.sequence_length, and "
+                "batch.fit_conversations = false",
+                length, *context);
+  }
+  const std::int64_t rounded = ceil_div(length, length_unit) * length_unit;
+  config.batch.sequence_length = static_cast<int>(std::min(rounded, context.value_or(rounded)));
+  draft.model.reset();  // Its memory is checked again.
+  console::tell("batch:  sequence_length = {}, so that the longest conversation fits\n",
+                config.batch.sequence_length);
+  return job::validate_config(config, "the configuration");
+}
 
 Result<void> choose_packing(Draft& draft) {
   job::Config& config = draft.config;

@@ -1,3 +1,4 @@
+#include <algorithm>
 #include <optional>
 
 #include "teson/controller/recovery_policy.h"
@@ -44,6 +45,11 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
       !job::is_script(config))
     train.fused_kernels = before->train.fused_kernels.value_or(false);
   choose_engine(config, before);
+  if (!config.data.keep_duplicates && (before || job::has_corpus(config)))
+    config.data.keep_duplicates = before ? before->data.keep_duplicates : true;
+  if (before && config.batch.fit_conversations == true)
+    config.batch.sequence_length =
+        std::max(config.batch.sequence_length, before->batch.sequence_length);
   if (!job::is_python_model(config)) return {};
   train.route = train.route.value_or(job::Route::automatic);
   if (!before || !job::is_python_model(*before)) return {};

@@ -131,7 +131,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
                     .version = config.data.version,
                     .validation = config.data.validation,
                     .ignore_fields = config.data.ignore_fields,
-                    .keep_duplicates = config.data.keep_duplicates,
+                    .keep_duplicates = config.data.keep_duplicates.value_or(false),
                     .parse_special_tokens = config.data.parse_special_tokens,
                     .tokenizer = pretrained.tokenizer,
                     .tokenizer_config = pretrained.tokenizer_config,
@@ -149,8 +149,9 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
   options.validation_fraction = config.data.validation_fraction;
   options.vocabulary_size = static_cast<std::uint32_t>(config.data.vocabulary);
   // A folder that was named may be shared; one below a run that has begun holds its tokenizer.
-  options.replace =
-      config.data.prepared.empty() && !job::has_begun(job::RunPaths{job::run_dir(config)});
+  const bool has_begun = job::has_begun(job::RunPaths{job::run_dir(config)});
+  options.replace = config.data.prepared.empty() && !has_begun;
+  options.corpus.refuses_losses = !has_begun;
   // The run keeps the template's date too, since the corpus may be lost.
   const job::RunPaths run{job::run_dir(config)};
   const auto date = read_file(run.dir / date_file, options.corpus.date.size());

@@ -225,6 +225,7 @@ Result<void> prepare_data(Draft& draft) {
   TESON_TRY_VOID(keep_base_model(draft));
   draft.pretrained = {};
   if (!draft.corpus) return {};
+  TESON_TRY_VOID(fit_conversations(draft));
   TESON_TRY_VOID(choose_packing(draft));
   config.data.version = draft.corpus->corpus.manifest().version;
   TESON_TRY(const auto length, check_corpus(config, draft.corpus->corpus));
@@ -236,6 +237,7 @@ Result<void> prepare_data(Draft& draft) {
 // `teson prepare` runs no code of the user's, and its tokens are right without a model.
 Result<void> prepare_corpus_alone(Draft& draft) {
   TESON_TRY(draft.corpus, prepare_corpus(draft.config, draft.pretrained, true, draft.stop));
+  TESON_TRY_VOID(fit_conversations(draft));
   const auto chosen = uses_transformers(draft.config) ? choose_packing(draft) : Result<void>();
   if (!chosen) console::tell_message(chosen.error().message, "warning");
   return {};

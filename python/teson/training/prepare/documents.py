@@ -38,7 +38,7 @@ class DocumentReader:
     ) -> dict[str, Any]:
         """Emits the documents from `first_line` on, each behind its place, and returns what was
         found."""
-        notes = Notes()
+        notes = Notes(refuses_losses=self._options["refuses_losses"])
         forms = Forms(self._options["text_field"], self._options["ignore_fields"], notes)
         unit = "row" if kind in ("parquet", "arrow") else "line"
         result: dict[str, Any] = {}

@@ -42,8 +42,8 @@ def check_value(value: object, depth: int = 1) -> None:
         if not value.isascii() and (broken := _SURROGATE.search(value)):
             before = value[: broken.start()][-20:]
             raise InputError(
-                f"expected UTF-8, found a broken character after {before!r}; save the file as "
-                "UTF-8 (iconv -f WINDOWS-1252 -t UTF-8, for instance), or remove the record"
+                f"the text after {before!r} is not UTF-8; save the file as UTF-8, convert it from "
+                "its own encoding (iconv -f ENCODING -t UTF-8), or remove the record"
             )
     elif isinstance(value, (dict, list, tuple)):
         if depth > NESTING_MAX:

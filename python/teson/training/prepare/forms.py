@@ -40,6 +40,9 @@ _ESSENTIAL_FIELDS = {
     "systeminstruction",
 }
 _EMBEDDED_MESSAGES = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']""")
+# Chinese, Japanese and Thai have no spaces, so each pair of their characters counts as a word.
+_WORD = re.compile(r"[\u0e00-\u0e7f\u3040-\u9fff]{2}|[^\s\u0e00-\u0e7f\u3040-\u9fff]+")
+_PROSE_WORDS_MIN = 4
 
 Record = dict[str, Any]
 
@@ -105,6 +108,34 @@ def _names(fields: Collection[str]) -> str:
     return ", ".join(map(brief, list(fields)[:12])) + (", …" if len(fields) > 12 else "")
 
 
+def _is_prose(value: Any) -> bool:
+    """Unlike an id, a category or a score, prose may be what a question refers to."""
+    if isinstance(value, (list, dict)):
+        return any(map(_is_prose, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str) and len(_WORD.findall(value[:1000])) >= _PROSE_WORDS_MIN
+
+
+def _lost_fields(unread: Record, sample: Sample) -> list[str]:
+    """The unread fields that may change the record's meaning. One that repeats a part of the
+    sample, as a `prompt` beside the messages does, loses nothing."""
+    if isinstance(sample, str):
+        return [name for name, value in unread.items() if _is_essential(name, value)]
+    if isinstance(sample, Completion):
+        texts = [sample.prompt, sample.completion]
+    else:
+        texts = [message["content"] for message in sample.messages]
+    return [
+        name
+        for name, value in unread.items()
+        if (_is_essential(name, value) or _is_prose(value))
+        and not (isinstance(value, str) and any(value.strip() in text for text in texts))
+    ]
+
+
+def _is_essential(name: str, value: Any) -> bool:
+    return name in _ESSENTIAL_FIELDS and value not in (None, "", [])
+
+
 class Forms:
     """Turns records into samples. The names of fields are matched in any case."""
 
@@ -135,7 +166,9 @@ class Forms:
         others = [key for key in wrapper if key != name and key.lower() not in self._ignored]
         shared = {key.lower(): wrapper[key] for key in others if key.lower() in _SHARED_FIELDS}
         if unread := [key for key in others if key.lower() not in shared]:
-            self._notes.warn(
+            # A description or a licence belongs to the file, and not to its records.
+            loses = any(_is_essential(key.lower(), wrapper[key]) for key in unread)
+            (self._notes.lose if loses else self._notes.warn)(
                 f"only '{name}' is read, not {_names(unread)} beside it; copy what the model "
                 "needs into each record, and list the rest in data.ignore_fields"
             )
@@ -159,12 +192,11 @@ class Forms:
             record = {name: value for name, value in record.items() if name in _TARGET_FIELDS}
         if record:
             form += f"; not used: {_names(record)}"
-            for name in sorted(_ESSENTIAL_FIELDS.intersection(record)):
-                if record[name] not in (None, "", []):
-                    self._notes.warn(
-                        f"'{name}' is not used; merge it into the fields that are, "
-                        "or list it in data.ignore_fields"
-                    )
+            if lost := _lost_fields(record, sample):
+                self._notes.lose(
+                    f"{_names(lost)} would not be learned, which may change what the record means; "
+                    "merge that into the fields that are, or list it in data.ignore_fields"
+                )
         self._notes.found(form)
         return sample
 

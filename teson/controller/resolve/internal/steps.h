@@ -85,6 +85,9 @@ Result<void> keep_base_model(const Draft& draft);
 /// and if it does not, sets data.packing to false and says what that costs. `invalid` if the job
 /// insists on what the model cannot do. Reads no weights. A run that has begun keeps its packing.
 Result<void> choose_packing(Draft& draft);
+
+/// For batch.fit_conversations in a new run. `invalid` if the base model's context is too short.
+Result<void> fit_conversations(Draft& draft);
 /// Builds a Python model once in a child process, exports it into job::model_dir if the compiler
 /// can serve, and prints the route. Settles train.route and what else follows from the model and
 /// its data.

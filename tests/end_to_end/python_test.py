@@ -31,7 +31,7 @@ def needs_python():
 
 
 def model(name, replicas=1, shards=1):
-    return SETS + [f"model.module={MODELS}:{name}", f"model.loss={MODELS}:loss", f"model.python={PYTHON}",
+    return SETS + [f"model.module={MODELS}:{name}", f"model.loss={MODELS}:loss", f"model.python={PYTHON}", "train.route=hooks",
                    f"cluster.replicas={replicas}", f"cluster.shards={shards}"]
 
 
@@ -141,7 +141,7 @@ def a_llama_in_python_follows_ours(case):
     # A step that changes nothing leaves the weights that the seed gives.
     first = case.train("first", sets=sets + ["train.steps=1", "optimizer.learning_rate=1e-30", "optimizer.warmup_steps=0"])
     ours = case.train("ours", sets=sets)
-    theirs = case.train("theirs", sets=sets + [f"model.module={MODELS.with_name('llama.py')}:Llama", f"model.python={PYTHON}"],
+    theirs = case.train("theirs", sets=sets + [f"model.module={MODELS.with_name('llama.py')}:Llama", f"model.python={PYTHON}", "train.route=hooks"],
                         env={"INITIAL": str(first.folder)})
     losses = [[line["loss"] for line in run.lines("metrics.jsonl")] for run in (ours, theirs)]
     assert len(losses[0]) == 20 and max(abs(a - b) for a, b in zip(*losses)) < 1e-5, losses

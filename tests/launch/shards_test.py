@@ -114,6 +114,19 @@ def test_a_compiled_model_stays_sharded_and_has_the_bits_of_plain_python(case):
     assert len(held) == 9 and all(matrix < size < 5 * matrix for size in held.values()), held
 
 
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    "ways", ["aot_eager", "aot_eager segments", "inductor", "inductor segments"]
+)
+def test_a_compiled_llama_has_the_weights_of_plain_python(case, ways):
+    def weights(text):
+        return json.loads(re.search("weights: (.*)", text)[1])
+
+    script = SCRIPTS / "compiled_llama.py"
+    run = launch(case, "run", [script, *ways.split()], options=TWO, sets=["cluster.restarts_max=0"])
+    assert weights(run.text()) == pytest.approx(weights(plain(case, [script, "none"])), rel=1e-5)
+
+
 def test_compiled_functions_do_what_they_do_under_plain_python(case):
     plain(case, [SCRIPTS / "compiled_functions.py", "alone.json"])
     command = [SCRIPTS / "compiled_functions.py", "out.json"]

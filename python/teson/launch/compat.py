@@ -172,7 +172,7 @@ DYNAMO = Dependency(
         "torch._dynamo.output_graph:OutputGraph": "call_user_compiler= self.compiler_fn "
         "remove_tensorify_specialized_graphargs=",
         "torch._dynamo.symbolic_convert:TensorifyState": "specialize",
-        "torch._guards:TracingContext": "self.fw_metadata",
+        "torch._guards:TracingContext": "self.fw_metadata self.tensor_to_context",
         "torch._subclasses": "FakeTensor",
         "torch.fx.experimental.sym_node:SymNode": "self._expr",
         "torch:UntypedStorage": "_cdata",

@@ -118,7 +118,12 @@ def _compile_gathering(backend: Any, graph: Any, examples: Any, **options: Any) 
             return example
         zeros = example.new_zeros(example.untyped_storage().nbytes() // example.itemsize)
         zeros = zeros.as_strided(example.shape, example.stride(), example.storage_offset())
-        return example.teson_sharded.as_this(zeros.detach())
+        copy = example.teson_sharded.as_this(zeros.detach())
+        # AOTAutograd would give symbolic shapes to an example that Dynamo has not seen.
+        contexts = torch._guards.TracingContext.get().tensor_to_context
+        if example in contexts:
+            contexts[copy] = contexts[example]
+        return copy
 
     ways = {"frees": not _has(graph, _REGIONS), "compares": _has(graph, _UNCOUNTED_WRITES)}
     compiled = backend(graph, list(map(with_memory, examples)), **options)

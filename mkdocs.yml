@@ -37,7 +37,7 @@ plugins:
 nav:
   - Home: index.md
   - Start: [install.md, quickstart.md, concepts/overview.md, concepts/restart.md, troubleshooting.md, guides/to_pytorch.md]
-  - FAQ: [faq/torchrun.md, faq/torchft.md, faq/accelerate.md, faq/monarch.md]
+  - FAQ: [faq/torchrun.md, faq/accelerate.md]
   - teson torchrun:
       - guides/torchrun.md
       - guides/torchrun_resume.md
@@ -62,11 +62,8 @@ nav:
       - guides/fine_tuning.md
       - guides/python.md
       - guides/own_model.md
-      - guides/hooks.md
       - guides/data.md
-      - guides/sharding.md
       - guides/parallelism.md
-      - guides/experts.md
       - guides/memory.md
       - guides/profiling.md
   - Clusters:
@@ -74,7 +71,6 @@ nav:
       - guides/slurm.md
       - guides/kubernetes.md
       - guides/containers.md
-      - guides/takeover.md
       - guides/gpu.md
   - Operating:
       - guides/sizing.md
@@ -86,7 +82,6 @@ nav:
       - guides/replay.md
       - guides/simulate.md
       - guides/security.md
-      - guides/lighthouse.md
   - Actors: [guides/python_actors.md, guides/replicated_actors.md, guides/jobs.md, guides/from_monarch.md, guides/actors.md, reference/actors_reference.md]
   - Reference:
       - reference/commands.md

@@ -407,7 +407,7 @@ std::vector<ConfigKey> throughput_keys() {
   return {
       KEY(train.router_bias_rate, identity, real(0, 1),
           "Step size of auxiliary-loss-free load balancing, for routers with a bias; DeepSeek-V3 "
-          "used 0.001. See docs/guides/experts.md."),
+          "used 0.001. See docs/guides/parallelism.md."),
       KEY(train.fused_kernels, free, any,
           "Use fused kernels on GPUs (docs/guides/gpu.md); affects rounding, and is pinned per "
           "run.",
@@ -471,7 +471,7 @@ std::vector<ConfigKey> cluster_keys() {
           "Pipeline stages, through which a lane's batch.microbatches flow in a 1F1B schedule."),
       KEY(cluster.expert_parallel, plan, whole(1, 4096),
           "Expert-parallel degree: shards among which tokens are sent to their experts. It divides "
-          "cluster.shards and the experts of a layer. See docs/guides/experts.md.",
+          "cluster.shards and the experts of a layer. See docs/guides/parallelism.md.",
           "experts are sharded like other weights"),
       KEY(cluster.share, plan, any,
           "What is sharded within a replica. update: optimizer state (ZeRO-1). gradients: "
@@ -496,7 +496,7 @@ std::vector<ConfigKey> cluster_keys() {
           "Training pauses below this many live replicas. At most cluster.replicas."),
       KEY(cluster.lighthouse, free, length(0, 256),
           "Address of a standalone lighthouse, tcp:HOST:PORT or unix:PATH: "
-          "docs/guides/lighthouse.md.",
+          "docs/reference/operations.md.",
           "the run starts its own"),
       KEY(cluster.heartbeat_ms, free, whole(10, 60'000),
           "Heartbeat interval, from which failure timeouts derive: "

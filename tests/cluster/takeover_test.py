@@ -198,8 +198,9 @@ def test_nodes_are_lost_in_turn_under_slurm(case, command):
 
 def test_the_manuals_batch_file_outlives_its_first_node(case):
     run = write_node_script(case, "launch", "127.0.0.1", "lo")
-    page = (SOURCE / "docs/guides/takeover.md").read_text()
-    lines = "\n".join(re.findall(r"(?m)^    (.*)", page))
+    page = (SOURCE / "docs/guides/clusters.md").read_text()
+    section = page.split("\n## Losing the controller's node\n")[1].split("\n## ")[0]
+    lines = "\n".join(re.findall(r"(?m)^    (.*)", section))
     sets = " ".join(f"--set={each}" for each in OWN_WORKERS)
     for shown, here in {
         "--nodes=17": "--nodes=3",

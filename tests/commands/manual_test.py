@@ -90,10 +90,9 @@ def test_the_tutorial_on_spikes_works(case):
 def test_the_tutorial_on_own_models_works(case):
     needs_python()
     enter_checkout(case)
-    follow(case, "docs/guides/own_model.md")
+    assert "route:  hooks" in follow(case, "docs/guides/own_model.md")
     assert summary(case, "mine")["failures_total"] == 1
     assert summary(case, "cpp")["status"] == "completed"
-    assert "route:  hooks" in follow(case, "docs/guides/hooks.md")
 
 
 @pytest.mark.soak

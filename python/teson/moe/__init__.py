@@ -1,1 +1,1 @@
-"""Mixtures of experts, for `teson train` and `teson launch` alike (docs/guides/experts.md)."""
+"""Mixtures of experts, for `teson train` and `teson launch` alike (docs/guides/parallelism.md)."""

@@ -1,6 +1,6 @@
 """Finds the fused experts of transformers, and steps into that library's interface for them.
 
-See docs/guides/experts.md. A call that nobody takes over runs the library's own code.
+See docs/guides/parallelism.md. A call that nobody takes over runs the library's own code.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The hooks route: a module runs eagerly, and module hooks shard it (docs/guides/hooks.md)."""
+"""The hooks route: a module runs eagerly, and module hooks shard it (docs/guides/own_model.md)."""

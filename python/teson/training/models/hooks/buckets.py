@@ -19,7 +19,7 @@ from .weights import Entry
 REMEDY = (
     "cluster.share follows the first microbatch, and this one takes another path through the "
     "model. Register the parameter on the module that uses it too, name a module around both in "
-    'cluster.buckets, or set cluster.share = "update" (docs/guides/hooks.md)'
+    'cluster.buckets, or set cluster.share = "update" (docs/guides/own_model.md)'
 )
 
 

@@ -1,4 +1,4 @@
-"""Shards an eager module's passes by module hooks (docs/guides/hooks.md)."""
+"""Shards an eager module's passes by module hooks (docs/guides/own_model.md)."""
 
 from __future__ import annotations
 

@@ -61,8 +61,8 @@ struct Targets {
 
 }  // namespace detail
 
-/// Actors of type T, one in each process of a mesh or of a slice. A light handle: copyable, outlives
-/// its mesh (calls are then `disconnected`), stays valid when ranks are replaced. Threads: any.
+/// Actors of type T, one in each process of a mesh or slice. A light handle: copyable, outlives its
+/// mesh (calls are then `disconnected`), stays valid when ranks are replaced. Threads: any.
 /// Messages of one thread arrive at each actor in the order sent, over all ways of sending and over
 /// slices alike.
 ///

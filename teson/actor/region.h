@@ -53,7 +53,7 @@ class Region {
   static Result<Region> make(RegionLayout layout);
   const RegionLayout& layout() const { return layout_; }
 
-  /// Those at `index` along a dimension, which goes away. `invalid`, naming the dimension, what there is and what was asked.
+  /// Those at `index` along a dimension, which goes away. `invalid` if there are none.
   Result<Region> at(std::string_view dimension, std::uint64_t index) const;
 
   /// The names and sizes of its own dimensions.

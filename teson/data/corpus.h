@@ -38,7 +38,7 @@ struct CorpusOptions {
   /// Threads that prepare the corpus; 0: one a core. Their number does not change the result.
   std::size_t threads = 0;
 
-  /// That of the folder (docs/formats/tokens.md). A folder of an earlier version is opened as it is,
+  /// That of the folder (docs/formats/tokens.md). One of an earlier version is opened as it is,
   /// and cannot be made again. Unset: the newest, unless the folder holds this corpus already.
   std::optional<int> version;
   /// Sources of the validation split. Their Source::part continues after those of `sources`.

@@ -192,11 +192,14 @@ def test_an_adapter_fits_the_whole_multimodal_model(case):
 
 
 @pytest.mark.soak
-def test_a_run_of_version_1_exports_text_only_and_says_so(case):
-    save(case, tiny_models.build("qwen3_5"))
-    train(case, {"train.version": 1, "train.route": "hooks"})
-    done = teson(case, "export", "run", "out")
-    says(done.stderr + done.stdout, "text only", "AutoModelForCausalLM")
+def test_a_stored_run_of_version_1_holds_only_the_language_model(case):
+    whole = tiny_models.build("qwen3_5")
+    save(case, whole)
+    base = need("teson.training.hf.pretrained").Base
+    for version, expected in ((1, reloaded(case)), (4, whole)):
+        model = base(case.folder / "base", "base", {"train.version": version}).with_random_weights()
+        assert model.state_dict().keys() == expected.state_dict().keys()
+    assert len(reloaded(case).state_dict()) < len(whole.state_dict())
 
 
 @pytest.mark.soak

@@ -155,8 +155,8 @@ std::vector<std::string> allocation_options(const SlurmRequest& request) {
 }
 
 // The step outlives any of its agents, also under a site's OOMKillStep. Releases before 24.11
-// ignore that variable, but would reject the option. `nodes`: 0 for all. It must not be a range, on which
-// slurmctld 22.05 can crash.
+// ignore that variable, but would reject the option. `nodes`: 0 for all. It must not be a range,
+// on which slurmctld 22.05 can crash.
 std::vector<std::string> srun_agents(int nodes, int gpus_per_node, const std::string& script,
                                      const Container& container = {}) {
   std::vector<std::string> words = {"env",

@@ -158,7 +158,7 @@ class SlurmLauncher final : public Launcher {
     if (!state)
       return console::tell_message("srun is gone, so end or requeue this SLURM job yourself: " +
                                    state.error().message);
-    // A requeue would revive a job that its user has cancelled, and one of salloc has no batch host.
+    // A requeue would revive a job that was cancelled, and one of salloc has no batch host.
     for (const char* const field : {"JobState=RUNNING", "BatchFlag=1"})
       if (!contains(*state, field)) return;
     if (!has_work_left || !ask_slurm({"scontrol", "requeue", job}))

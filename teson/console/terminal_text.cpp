@@ -10,6 +10,7 @@ namespace teson::console {
 namespace {
 
 std::size_t width_of(const Utf8Character& character) {
+  if (character.code < 0xA0) return 1;  // printable() shows a control as a space
   return static_cast<std::size_t>(
       utf8proc_charwidth(static_cast<utf8proc_int32_t>(character.code)));
 }

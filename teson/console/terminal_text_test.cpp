@@ -35,13 +35,14 @@ RC_GTEST_PROP(TerminalText, a_cut_text_fits_and_is_a_beginning, ()) {
 }
 
 TEST(ShownText, is_valid_and_harmless_however_the_bytes_come) {
-  // Table 3-8 of the Unicode standard, an emoji, and what would clear a screen.
+  // Table 3-8 of the Unicode standard, an emoji, and what would clear a screen. Each ill-formed
+  // byte gets a replacement, and so does an unfinished character at the end.
   const std::string bytes =
       "a\xF1\x80\x80\xE1\x80\xC2"
       "b\x80"
       "c\x80\xBF"
       "d ¿😀\x1B[2J\r\x7F\xC2\x9B\t\n\xF0\x9F\x98";
-  const std::string expected = "a���b�c��d ¿😀␛[2J␍␡�\t\n�";
+  const std::string expected = "a������b�c��d ¿😀␛[2J␍␡�\t\n�";
   for (std::size_t step = 1; step <= bytes.size(); ++step) {
     ShownText text;
     std::string shown;

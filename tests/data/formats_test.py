@@ -391,7 +391,7 @@ def test_fields_that_only_describe_a_record_are_left_out(case):
 def test_a_table_in_another_encoding_is_refused_without_a_guess(case):
     (case.folder / "a.csv").write_bytes("question,answer\n仓库在哪里,北京\n".encode("gbk"))
     said = refusal(case, "a.csv", {})
-    says(said, "is not UTF-8", "its own encoding")
+    says(said, "UTF-8", "its own encoding")
     assert "1252" not in said, said
 
 

@@ -49,7 +49,7 @@ def test_a_feature_checks_the_version_of_its_library(monkeypatch, found, is_enou
     from teson.training.prepare.files import table_records
 
     with pytest.raises(FileNotFoundError if is_enough else ImportError) as raised:
-        next(table_records("/nowhere.parquet", 1, parquet=True, decodes=False))
+        next(table_records("/nowhere.parquet", 1, parquet=True))
     assert is_enough or raised.value.name == "pyarrow>=15"
 
 

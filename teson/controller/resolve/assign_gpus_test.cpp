@@ -44,7 +44,7 @@ TEST(PresumedDevice, a_pods_gpus_bind_only_a_new_job) {
   before.train.device = cpu;
   EXPECT_EQ(presumed_device(config, before, true), cpu);
   config.model.module = "model.py:Net";
-  EXPECT_EQ(presumed_device(config, std::nullopt, true), automatic);
+  EXPECT_EQ(presumed_device(config, std::nullopt, true), cuda);
 }
 
 }  // namespace

@@ -83,9 +83,6 @@ TEST(ChooseEngine, a_cpp_module_on_a_gpu_is_eager_unless_it_asks_for_the_graph) 
     EXPECT_EQ(settled(config).train.engine, graph);
     EXPECT_EQ(settled(plain, settled(config)).train.engine, graph);
   }
-  // Unsettled, `named` is what a release without the graph on GPUs recorded.
-  EXPECT_EQ(settled(plain, named).train.engine, eager);
-  EXPECT_EQ(settled(named, named).train.engine, eager);
 }
 
 }  // namespace

@@ -86,8 +86,9 @@ Result<void> make_absolute(job::Config& config) {
 Result<void> refuse_earlier_versions(const job::Config& config) {
   const bool is_old_data =
       config.data.version.value_or(data::newest_data_version) < data::newest_data_version;
-  if (!is_old_data && config.train.version == job::newest_train_version) return {};
-  if (has_checkpoint(config)) return {};
+  const bool is_old_training =
+      config.train.version.value_or(job::newest_train_version) < job::newest_train_version;
+  if (!(is_old_data || is_old_training) || has_checkpoint(config)) return {};
   return fail(ErrorKind::invalid, "{}: a new run has the newest version; leave the key out",
               is_old_data ? "data.version" : "train.version");
 }

@@ -42,7 +42,7 @@ def check_value(value: object, depth: int = 1) -> None:
         if not value.isascii() and (broken := _SURROGATE.search(value)):
             before = value[: broken.start()][-20:]
             raise InputError(
-                f"the text after {before!r} is not UTF-8; save the file as UTF-8, convert it from "
+                f"expected UTF-8, found a broken character after {before!r}; convert the file from "
                 "its own encoding (iconv -f ENCODING -t UTF-8), or remove the record"
             )
     elif isinstance(value, (dict, list, tuple)):

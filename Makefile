@@ -96,6 +96,7 @@ bench: build ## runs every benchmark, with PEERS=1 beside torchft and Monarch, w
 	@tools/bench $(BUILD)/bin build/bench $(if $(PEERS),--peers) $(if $(QUICK),--quick)
 
 bench-actors: build ## runs the benchmark of the actor runtime beside Monarch
+	@tools/setup --test-tools
 	@tools/bench $(BUILD)/bin build/bench --peers $(if $(QUICK),--quick) bench_actor bench_python_actors bench_replicated bench_pull_weights
 
 bench-training: build ## runs the benchmark of training beside PyTorch, eager and compiled

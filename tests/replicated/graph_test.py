@@ -1,6 +1,7 @@
 """An actor's attributes come back as they were. These tests save and load within one process."""
 
 import collections
+import logging
 import os
 import pickle
 import random
@@ -167,6 +168,12 @@ def test_what_a_restart_could_not_make_is_not_saved(make):
     first.actor.deep = [{"in": collections.deque([make()])}]
     with pytest.raises(Unsavable):
         saved(first)
+
+
+def test_a_client_that_a_call_has_made_is_made_again():
+    first = originals_of(box(logger=None))
+    first.actor.logger = logging.getLogger("grader")
+    assert restarted(first, box(logger=None))[0].actor.logger is None
 
 
 def test_a_changed_pickle_calls_nothing():

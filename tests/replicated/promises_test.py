@@ -2,6 +2,7 @@
 
 import collections
 import copy
+import logging
 import os
 import pathlib
 import queue
@@ -45,10 +46,12 @@ class Researcher(Learner):
         self.waiting = set(range(0, 800, 37))
         self.rollouts = queue.Queue()
         self.totals = torch.zeros(3)
+        self.logger = None
         self.large = [{"text": f"{n:4096}", "visits": 0} for n in range(5000)]
 
     @endpoint
     def begin(self, name):
+        self.logger = self.logger or logging.getLogger("researcher")
         prompt = self.waiting.pop()
         self.waiting.add(prompt + 1000)
         self.open[name] = {"turns": [], "total": self.totals[len(self.open) :][:1]}

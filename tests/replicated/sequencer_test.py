@@ -1,15 +1,18 @@
 """The front against a model of the workers, with either side dying at any moment."""
 
 import errno
+import inspect
 import json
 import os
 import random
+import shutil
 import socket
+import textwrap
 import threading
 import types
 
 import pytest
-from sweeps import SEED
+from sweeps import SEED, amount
 
 from teson.actor import SupervisionError
 from teson.common.encoding import codec
@@ -24,10 +27,13 @@ from teson.replicated.sequencer import Sequencer
 
 pytestmark = pytest.mark.one_process
 
+TURNS = 1500
+
 
 @pytest.fixture(autouse=True)
 def without_waits(monkeypatch):
     monkeypatch.setattr(sequencing, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(pruning, "_REPEAT_SECONDS", 0)
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     monkeypatch.setattr(os, "fsync", lambda _: None)
 
@@ -42,6 +48,7 @@ class World:
         self.limit = limit
         self.failures = []
         self.saved = []  # the checkpoints: a folder, and the workers' state
+        self.seen = set()  # the calls that any worker has got
         self.journal = None
         self.incarnation = 0
         self.start_program()
@@ -92,6 +99,7 @@ class World:
         self.answer = None
         if order.key > 0:
             self.number = order.key + 1
+            self.seen.add(bytes(order.call))
             self.calls += (bytes(order.call),) if order.call else ()
         if order.key != NO_CALL and order.call:
             self.answer = order.key, b",".join(self.calls)
@@ -110,13 +118,56 @@ def test_an_answered_call_has_taken_effect_exactly_once(tmp_path, seed):
     simulate(tmp_path, seed)
 
 
+@pytest.mark.soak
+def test_further_seeds(tmp_path):
+    for seed in range(8, amount(60, 600)):
+        simulate(tmp_path / str(seed), seed)
+        shutil.rmtree(tmp_path / str(seed))
+
+
+# The class and method, its right text, the planted text, and the failure that shows the bug.
+BUGS = {
+    "abandoned_call_runs": (
+        Sequencer,
+        "_order",
+        "key < self._first_own_call",
+        "False",
+        "abandoned",
+    ),
+    "hold_is_ignored": (Sequencer, "_next_key", ", *self._holds", "", "has passed a named"),
+    "stale_named_checkpoint": (Pruner, "checkpoint_before", "== number", "!= 0", "is off"),
+    "answer_without_outcome": (Sequencer, "_take", "if is_kept and", "if False and", ""),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_the_simulation_finds_a_planted_bug(tmp_path, monkeypatch, name):
+    cls, method, right, planted, symptom = BUGS[name]
+    source = textwrap.dedent(inspect.getsource(getattr(cls, method)))
+    assert right in source
+    made = {}
+    exec(source.replace(right, planted), vars(inspect.getmodule(cls)), made)
+    monkeypatch.setattr(cls, method, made[method])
+    with pytest.raises(AssertionError, match=symptom or None):
+        for seed in range(8):
+            simulate(tmp_path / str(seed), seed)
+
+
 def simulate(tmp_path, seed):
     dice = random.Random(f"{SEED} {seed}")
     world = World(tmp_path)
     answers = {}
-    for turn in range(1500):
+    abandoned = set()  # the calls whose program has ended before any worker had them
+    held = None  # the number from which calls wait for a named checkpoint
+    for turn in range(TURNS):
         kind = dice.randrange(100)
-        if kind < 20:
+        if held and (checkpoint := world.pruner.checkpoint_before(held)):
+            assert dict(world.saved)[checkpoint.path][1] == held, "a named checkpoint is off"
+            with world.front.checkpoint(held, check=lambda: None):
+                held = None
+        if kind == 99 and not held:
+            held = world.front.hold()
+        elif kind < 20:
             answers[b"%d" % turn] = world.front.submit(b"%d" % turn, is_read=False)
         elif kind < 95:
             world.poll(leader_dies=kind < 25)
@@ -133,10 +184,16 @@ def simulate(tmp_path, seed):
             world.poll()
             world.save()
         elif kind == 98:
+            abandoned |= {call for call, each in answers.items() if not each.done()} - world.seen
             world.start_program()
+            held = None
+        assert not held or world.number <= held, "a call has passed a named checkpoint"
 
+    if held:
+        world.start_program()
     calls = world.read()
-    assert not world.failures and world.journal.first > 1
+    assert not world.failures and world.journal.first > 1, world.failures
+    assert not abandoned & set(calls), "an abandoned call has run"
     assert calls == sorted(set(calls), key=int)
     answered = {call: each for call, each in answers.items() if each.done()}
     assert len(answered) > 100

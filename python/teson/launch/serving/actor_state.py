@@ -21,7 +21,7 @@ from .graph.constants import are_same
 from .graph.edits import ABSENT, is_immutable
 from .graph.originals import Changed, Originals, Role, parts_of
 from .graph.reader import GraphReader
-from .graph.writer import GraphWriter, Unsavable
+from .graph.writer import GraphWriter, Unsavable, is_resource
 from .stored import recipe_of
 from .updates import UpdateCounts
 
@@ -99,6 +99,7 @@ class ActorState(UncomparedState):
             if original.role != Role.FILLED or isinstance(value, kinds.GENERATORS):
                 return {}, []
             attributes, contents = parts_of(value)
+            attributes = {k: x for k, x in attributes.items() if not is_resource(x, self.originals)}
             return _news(original.attributes, attributes), _news(original.contents, contents)
 
         return digest_of(self.instance, parts).exact

@@ -42,7 +42,7 @@ from teson.launch.step.runner import StepRunner
 from .actor_state import SAVING_ADVICE, ActorState
 from .digests import digest_of
 from .graph import kinds, set_layout
-from .graph.writer import GraphWriter, Unsavable
+from .graph.writer import GraphWriter, Unsavable, is_resource
 from .updates import version_of
 
 # After a call, only the newest entries of a longer container are checked. Its other changes are
@@ -140,9 +140,12 @@ class ChangeWatch:
             return []
         values = dict.values(container) if isinstance(container, dict) else container
         end = len(values), id(next(reversed(values)))
-        earlier = self._ends.get(holder, (holder.size(), 0))
+        recorded = holder.recorded.values() if type(holder) is Table else holder.get(WHOLE)
+        earlier = self._ends.get(holder, (len(recorded), id(next(reversed(recorded)))))
         self._ends[holder] = end
-        count = 0 if end == earlier else max(end[0] - earlier[0], 1)
+        count = max(end[0] - earlier[0], 0)
+        if end != earlier and self._is_in_graph(holder):  # A full deque does not grow.
+            count = max(count, 1)
         return list(itertools.islice(reversed(values), count))
 
     def may_have_changed(self) -> bool:
@@ -170,6 +173,9 @@ class ChangeWatch:
         if self._is_in_stateful(holder):
             return False
         if self._is_in_graph(holder) and not is_cursor:
+            originals = self._state.originals
+            if holder.has_attributes and originals.of(holder.value):
+                return not (is_resource(data, originals) or self._is_savable(data))
             return not self._is_savable((key, data))
         owner = holder.owner()
         if not owner.parent and not is_cursor:  # `job.keep` saves only data.

@@ -42,7 +42,7 @@ class Constants:
         return [
             digest(name)
             for name, (holder, key) in self._numbers().items()
-            if holder.get(key) == self._first.get(name) and not holder.is_saved_whole
+            if holder.get(key) == self._first.get(name) and not holder.owner().is_saved_whole
         ]
 
     def settle(self, constants: set[int], applies: bool) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import enum
+import pathlib
 import weakref
 from collections.abc import Hashable, Iterator
 from typing import Any, Callable
@@ -208,7 +209,7 @@ def _without_passes(entries: Any) -> Any:
 
 
 def _is_immutable(value: object) -> bool:
-    """A device is left out, so that an actor which resumes on another keeps its constructor's."""
-    if type(value) is torch.device:
+    """An actor that resumes on another host keeps its constructor's devices and paths."""
+    if type(value) in (torch.device, pathlib.PosixPath):
         return False
     return issubclass(type(value), (tuple, frozenset, enum.Enum)) or is_constant(value)

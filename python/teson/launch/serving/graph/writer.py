@@ -20,7 +20,7 @@ from teson.launch.data.loaders import LoaderPass
 from teson.launch.data.tape import TapedIterator
 from teson.launch.runtime.call_site import is_user_file
 from teson.launch.state import secrets
-from teson.launch.state.holders import is_declared_class
+from teson.launch.state.holders import is_declared_class, is_unwatched
 from teson.launch.state.values import memory_of
 from teson.launch.state.variables import ATOMS, is_user_class, module_variable
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -72,6 +72,16 @@ def may_create(cls: Any, originals: Originals) -> bool:
     is_resource = is_declared_class(cls, compat.NOT_WATCHED) and not kinds.is_record(cls)
     is_code = cls.__module__.startswith("teson.") or any("__call__" in vars(x) for x in foreign)
     return is_known and not (is_resource or is_code)
+
+
+def is_resource(value: object, originals: Originals) -> bool:
+    """Whether a call has made a client, a logger or the like, which each process makes for itself.
+
+    An original's attribute may hold one. A restart gives that attribute the constructor's value."""
+    cls = type(value)
+    if cls in ATOMS or originals.of(value) or issubclass(cls, (TapedIterator, ProcessRole)):
+        return False
+    return is_unwatched(value) and not may_create(cls, originals)
 
 
 def is_own_function(value: object) -> bool:
@@ -212,6 +222,9 @@ class GraphWriter(pickle.Pickler):
         if original:
             changed_attributes = _changed(original.attributes, attributes)
             changed = changed_attributes, _changed(original.contents, contents)
+            for key in changed_attributes:
+                if is_resource(attributes.get(key), self._originals):
+                    attributes[key] = _Written(("absent",))
             if not original.is_in_bulk:
                 self._leave_out_secrets(original, attributes, changed[0], is_attributes=True)
             if not original.is_in_bulk and type(contents) is dict:

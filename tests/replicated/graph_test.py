@@ -63,6 +63,7 @@ def test_random_graphs_equal_those_of_plain_python_through_25_restarts(number):
         originals, edits = restarted(originals, RandomActor(seed), applies_edits=turn % 5 == 4)
         assert not edits, (seed, turn)
         assert originals.actor.step(f"{seed} {turn}") == plain.step(f"{seed} {turn}"), (seed, turn)
+    assert originals.actor.seen_by_closure() == plain.seen_by_closure(), seed
 
 
 def test_a_closure_sees_the_loaded_containers():

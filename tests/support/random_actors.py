@@ -203,7 +203,7 @@ class RandomActor(Actor):
     def __init__(self, seed):
         self.step(f"constructor {seed}", 40)
         # A load must fill these objects in place, or the closure would see stale ones.
-        first = objects_in(self)[1:]
+        first = [x for x in objects_in(self)[1:] if not isinstance(x, (tuple, frozenset))]
         self._describe_first = lambda: describe([x for x in first if reaches(self, x)])
 
     @endpoint

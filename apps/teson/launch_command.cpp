@@ -18,6 +18,7 @@
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
+#include "teson/controller/resolve/unseeded.h"
 #include "teson/controller/session/check_script.h"
 #include "teson/data/installed_python.h"
 #include "teson/data/source_format.h"
@@ -175,8 +176,9 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   // The steps of a script say how many lanes they have, and it ends when it will.
   const std::string defaults = fmt::format(
       "run.name = \"{}\"\nscript.command = {}\nscript.lanes = {}\nbatch.lanes = 1024\n"
-      "train.steps = {}\ncluster.replicas = 1\n",
-      name, job::toml_value(command), arguments.lanes.value_or(1), job::steps_unknown);
+      "train.steps = {}\ncluster.replicas = 1\ntrain.seed = {}\n",
+      name, job::toml_value(command), arguments.lanes.value_or(1), job::steps_unknown,
+      arguments.session.hosts.are_borrowed ? job::Config().train.seed : cluster::unseeded);
   TESON_TRY(auto config, job::parse_config(defaults, "the command line", arguments.overrides));
   if (!arguments.run_dir.empty()) config.run.dir = arguments.run_dir;
   if (config.run.dir.empty() && config.run.name == name) name_after_job_file(config);

@@ -5,7 +5,7 @@ from interpreter import needs_transformers, python
 from launching import SCRIPTS
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_chunked_loss_has_the_bits_of_transformers(case):
     needs_transformers()
     done = python(case, SCRIPTS / "causal_loss_checks.py", "cpu")

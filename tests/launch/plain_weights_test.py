@@ -11,7 +11,7 @@ TRAINER = SCRIPTS / "fsdp_trainer.py"
 SMALL_WINDOWS = ["cluster.prefetch_mb=0.004"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.forks("torch")
 def test_gathered_weights_change_no_bit_and_are_freed(case):
     command = [SCRIPTS / "plain_weights_checks.py"]

@@ -35,6 +35,7 @@ def start(
     env=None,
     prefix=(),
     program=None,
+    seeds=("train.seed=1",),  # Tests compare the runs of unseeded scripts.
 ):
     if not program:
         needs_python()
@@ -47,7 +48,7 @@ def start(
         folder,
         *(() if replicas is None else ("--replicas", replicas)),
     ]
-    for value in (f"model.python={PYTHON}", *PATIENT, *sets):
+    for value in (f"model.python={PYTHON}", *PATIENT, *seeds, *sets):
         words += ["--set", value]
     for value in inject:
         words += ["--inject", value]

@@ -3,6 +3,7 @@
 
 #include "teson/controller/recovery_policy.h"
 #include "teson/controller/resolve/internal/steps.h"
+#include "teson/controller/resolve/unseeded.h"
 #include "teson/hosts/launchers/launchers.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/recompute.h"
@@ -45,6 +46,7 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
       !job::is_script(config))
     train.fused_kernels = before->train.fused_kernels.value_or(false);
   choose_engine(config, before);
+  choose_seed(config, before);
   if (!config.data.keep_duplicates && (before || job::has_corpus(config)))
     config.data.keep_duplicates = before ? before->data.keep_duplicates : true;
   if (before && config.batch.fit_conversations == true)

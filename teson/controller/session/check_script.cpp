@@ -15,6 +15,7 @@
 
 #include "teson/base/file.h"
 #include "teson/console/output.h"
+#include "teson/controller/resolve/unseeded.h"
 #include "teson/data/installed_python.h"
 #include "teson/hosts/programs.h"
 #include "teson/hosts/worker_program.h"
@@ -170,7 +171,9 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
            1);
   options.start_anew = false;
   options.monitor = {};
-  const auto compared = compare_runs(config, options, folder);
+  job::Config seeded = config;  // All runs of the check must have the same seed.
+  choose_seed(seeded, std::nullopt);
+  const auto compared = compare_runs(seeded, options, folder);
   remove_created_files(folder);
   if (!compared && compared.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
   TESON_TRY_VOID(compared);

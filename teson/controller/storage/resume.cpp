@@ -9,11 +9,27 @@
 #include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/controller/recovery_policy.h"
+#include "teson/job/model_kind.h"
+#include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/serves_calls.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
+namespace {
+
+// Whether the run has written a checkpoint, and has not gone back to its start since.
+bool has_saved(const job::Config& config) {
+  const auto events = job::read_event_records(job::RunPaths{job::run_dir(config)}.events());
+  bool has_one = false;
+  for (const auto& event : events.value_or(std::vector<job::EventRecord>())) {
+    if (event.kind == job::EventKind::checkpoint) has_one = true;
+    if (event.kind == job::EventKind::resumed && event.step == 0) has_one = false;
+  }
+  return has_one;
+}
+
+}  // namespace
 
 std::optional<job::Config> resumed_config(const job::Config& config, bool start_anew) {
   const job::RunPaths paths{job::run_dir(config)};
@@ -91,6 +107,12 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
     journal.begins_after(static_cast<std::int64_t>(newest->checkpoint->meta().step));
   // A replicated actor replays its journal, and so loses nothing.
   if (!newest->checkpoint && journal.committed_before() > 0 && !job::serves_calls(config)) {
+    if (job::is_script(config) && has_saved(config)) {
+      return fail(ErrorKind::invalid,
+                  "the run has saved before, but '{}' holds no checkpoint; mount or restore that "
+                  "folder, or begin again with --start-anew",
+                  store.root().string());
+    }
     journal.warning(fmt::format(
         "the run had committed step {}, but '{}' holds no checkpoint: it begins again at step 1",
         journal.committed_before(), store.root().string()));

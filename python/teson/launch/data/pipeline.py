@@ -22,8 +22,10 @@ _VARIABLES_MAX = 400
 _FILES_MAX = 1 << 16
 _PARTS = re.compile("Sampler|Collat")
 _NUMBERS = (int, float)
+_WEIGHTS_PER_BATCH_MAX = 4096  # A sampler's larger weights are copied only once for each pass.
 
-# Each path has a kind and a value. The kind is "number", "pid", "order", or an index of GENERATORS.
+# Each path has a kind and a value. The kind is "number", "pid", "order", "weights", or an index of
+# GENERATORS.
 State = dict[str, tuple[Any, Any]]
 
 
@@ -44,7 +46,7 @@ def are_equal(left: Any, right: Any) -> bool:
 
 
 class Pipeline:
-    """A loader's random number generators, counters, and orders of indices or of files.
+    """A loader's random number generators, counters, orders of indices or files, and weights.
 
     Counters and orders count as state only once they have changed. The counters and orders of a
     map-style data set never count, since they usually describe a cache that a new worker lacks."""
@@ -117,6 +119,8 @@ class Pipeline:
                     variable.assign(list(numpy.asarray(saved, object)))
                 else:
                     variable.assign(saved.copy())
+            elif kind == "weights":
+                _load_weights(variable, saved)
             elif kind == "pid":
                 variable.assign(os.getpid())
             elif kind == "number":
@@ -138,6 +142,27 @@ class Pipeline:
         self.load(initial | state)
 
 
+def _are_weights(value: Any) -> bool:
+    if type(value) is torch.Tensor:
+        return value.is_cpu and value.ndim == 1 and value.dtype in (torch.float32, torch.float64)
+    if type(value) is numpy.ndarray:
+        return value.ndim == 1 and value.dtype.kind == "f"
+    return type(value) is list and bool(value) and all(type(each) is float for each in value)
+
+
+def _load_weights(variable: Variable, saved: Any) -> None:
+    """Fills the present object if it can, since the script may hold that under another name."""
+    value = variable.read()
+    if type(value) is list:
+        value[:] = saved.tolist()
+        return
+    new = torch.tensor(saved) if isinstance(value, torch.Tensor) else saved.copy()
+    if _are_weights(value) and len(value) == len(saved):
+        (value.detach() if isinstance(value, torch.Tensor) else value)[:] = new
+    else:
+        variable.assign(new)
+
+
 def _saved(variable: Variable, with_orders: bool) -> tuple[Any, Any] | None:
     """Returns a variable's entry for a State, or None if its value is not state."""
     value = variable.read()
@@ -147,6 +172,12 @@ def _saved(variable: Variable, with_orders: bool) -> tuple[Any, Any] | None:
         # transformers' collators note which process has made their generator.
         is_pid = "pid" in str(variable.key) and value == os.getpid()
         return ("pid", None) if is_pid else ("number", value)
+
+    # A sampler may follow the training through its weights.
+    is_vector = type(value) in (torch.Tensor, numpy.ndarray) and value.ndim == 1
+    if "sampler" in variable.path and (is_vector or type(value) is list):
+        if (with_orders or len(value) <= _WEIGHTS_PER_BATCH_MAX) and _are_weights(value):
+            return "weights", numpy.array(value.detach() if torch.is_tensor(value) else value)
 
     # A stream may shuffle its list of files in place, and a sampler its indices.
     if with_orders and type(value) is list and 1 < len(value) <= _FILES_MAX:

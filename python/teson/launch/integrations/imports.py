@@ -31,7 +31,7 @@ def adapt_writers(is_sharded: bool) -> None:
 
 
 def adapt_libraries(seed: int, is_sharded: bool) -> None:
-    """Installs all integrations. A script that sets no seed gets `seed` on all workers."""
+    """Installs all integrations. A script that sets no seed gets the run's on all workers."""
     random.seed(seed)
     adapt_writers(is_sharded)
     PYTHON.wrap("http.client:HTTPResponse.read")(note_response)

@@ -167,7 +167,7 @@ class FoundState:
         for (holder, key), value in packer.packed.items():
             entry = holder.name(key), holder.path(), key
             # A flag may say that this process has set up something that is not saved.
-            is_doubtful = holder.is_namespace or found.lost or holder in with_objects
+            is_doubtful = found.lost or holder in with_objects
             if holder.scope() in packer.private:
                 # If a token's expiry time were restored, the script would not fetch a new token.
                 found.lost.append(holder.name(key))

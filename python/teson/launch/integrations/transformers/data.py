@@ -10,10 +10,10 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import current
-from teson.launch.data.pipeline import Pipeline, are_equal
+from teson.launch.data.pipeline import Pipeline, State, are_equal
 from teson.launch.data.seeking import Seed
 from teson.launch.runtime import randomness
-from teson.launch.state.values import hash_text, is_ordinary, leaves_of
+from teson.launch.state.values import digest, hash_text, is_data, is_ordinary, leaves_of
 from teson.launch.step.rounds import Version
 
 
@@ -39,14 +39,55 @@ class _Indices(list[Any]):
         self.original = original if hasattr(original, "__len__") else list(self)
 
 
+class SamplerRecord:
+    """Lets a restart repeat an epoch of a sampler that follows the training.
+
+    Such a sampler may draw its whole epoch at once, so the record has its state at the epoch's
+    start. Or it may draw each batch from its present state, so the record also has the batches
+    that were drawn and are not trained on yet."""
+
+    def __init__(self) -> None:
+        self._pipeline = Pipeline()
+        self._start: State = {}
+        self._drawn: dict[int, list[Any]] = {}  # by place
+        self._saved: dict[int, list[Any]] = {}
+
+    def begin_epoch(self, loader: Any, saved: Any) -> None:
+        """Call it after `seed_batches`. A restarted worker passes a result of `save`."""
+        sampler = getattr(getattr(loader, "base_dataloader", loader), "batch_sampler", None)
+        self._drawn = {}
+        if type(sampler) is not _PlacingSampler:
+            return
+        vars(sampler)["_teson_record"] = self
+        self._pipeline.search(None, batch_sampler=sampler._wrapped)
+        start, self._saved = saved or ({}, {})
+        self._pipeline.load(start)
+        self._start = self._pipeline.state(with_orders=True)
+
+    def take(self, batch: _Indices) -> _Indices:
+        saved = self._saved.pop(batch.place, None)
+        if saved is not None and digest(saved) != digest(list(batch)):
+            batch = _Indices(batch.place, saved)
+        self._drawn[batch.place] = list(batch)
+        return batch
+
+    def begin_step(self, place: int) -> None:
+        """The batches before `place` have been trained on."""
+        self._drawn = {key: each for key, each in self._drawn.items() if key >= place}
+
+    def save(self) -> Any:
+        return self._start, self._drawn if is_data(self._drawn) else {}
+
+
 class _PlacingSampler(_Wrapper):
     """A batch sampler that numbers its batches, since the same indices may occur twice."""
 
     def __init__(self, sampler: Any, first: int) -> None:
-        vars(self).update(_wrapped=sampler, _teson_part=sampler, _first=first)
+        vars(self).update(_wrapped=sampler, _teson_part=sampler, _first=first, _teson_record=None)
 
     def __iter__(self) -> Iterator[_Indices]:
-        return starmap(_Indices, enumerate(self._wrapped, self._first))
+        batches = starmap(_Indices, enumerate(self._wrapped, self._first))
+        return map(self._teson_record.take, batches) if self._teson_record else batches
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._wrapped, name, value)

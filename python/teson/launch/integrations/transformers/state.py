@@ -32,6 +32,7 @@ from .data import (
     EvaluationWindows,
     Lookahead,
     RereadLoader,
+    SamplerRecord,
     SeededDataset,
     seed_batches,
     seeded_dataset,
@@ -69,6 +70,7 @@ class TrainerRun(UncomparedState):
         self._epoch_sources: Any = None  # where the loaders were when the epoch began
         self._dataset: SeededDataset | None = None
         self._seeker = StreamSeeker()
+        self._sampler = SamplerRecord()
         self._steps_in_epoch = 0
         self._epoch_settled_at = 0  # the census's time once it has seen the epoch's first changes
         self.lookahead: Lookahead | None = None
@@ -166,6 +168,7 @@ class TrainerRun(UncomparedState):
         sources = surroundings.sources
         loader = seed_batches(loader, epoch, self.place, is_joining=bool(self.saved))
         self._dataset = seeded_dataset(loader)
+        self._sampler.begin_epoch(loader, self.saved and self.saved.get("sampler"))
         if isinstance(loader, RereadLoader):
             loader.seek = partial(self._seeker.begin_pass, self.saved and self.saved.get("mark"))
         if self.saved:
@@ -198,6 +201,7 @@ class TrainerRun(UncomparedState):
         self.microbatches = microbatches
         self.losses = Losses()
         self._steps_in_epoch += 1
+        self._sampler.begin_step(self.batches)
         if self._steps_in_epoch == 2:
             self._epoch_settled_at = script.surroundings.census.time
 
@@ -281,6 +285,7 @@ class TrainerRun(UncomparedState):
             "epoch": self.epoch,
             "batches": self.batches,
             "mark": self._seeker.mark and tuple(self._seeker.mark),
+            "sampler": self._sampler.save(),
             "epoch_random": self.epoch_random,
             "sources": self._epoch_sources,
             "data_has_state": self._has_stateful_data(),

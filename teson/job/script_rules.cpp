@@ -12,13 +12,20 @@
 namespace teson::job {
 namespace {
 
+// What `config` holds for the keys that nobody has set. Stored runs record keep_duplicates = false.
+Config defaults_beside(const Config& config) {
+  Config defaults;
+  if (config.data.vocabulary != 0) resolve(defaults);
+  if (config.data.keep_duplicates == false) defaults.data.keep_duplicates = false;
+  return defaults;
+}
+
 std::vector<ConfigProblem> check_torchrun_keys(const Config& config) {
   constexpr std::array applying = {"model.python",         "batch.lanes",
                                    "train.device",         "cluster.shards",
                                    "cluster.heartbeat_ms", "cluster.grace_seconds",
                                    "checkpoint.interval",  "cluster.min_replicas"};
-  Config defaults;
-  if (config.data.vocabulary != 0) resolve(defaults);
+  Config defaults = defaults_beside(config);
   defaults.train.steps = steps_unknown;
   defaults.cluster.replicas = config.cluster.replicas;
   std::vector<ConfigProblem> out;
@@ -59,8 +66,7 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
                                    "cluster.prefetch_mb",
                                    "cluster.expert_parallel",
                                    "train.router_bias_rate"};
-  Config defaults;
-  if (config.data.vocabulary != 0) resolve(defaults);
+  const Config defaults = defaults_beside(config);
   for (const ConfigKey& key : config_keys()) {
     const std::string_view table = key.table();
     if (table == "run" || table == "checkpoint" || table == "script" ||

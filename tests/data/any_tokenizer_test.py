@@ -8,7 +8,7 @@ import sys
 import pytest
 import reference
 from harness import SOURCE
-from preparing import documents, job, need, prepare, refusal, says, teson, turns, write_lines
+from preparing import documents, job, need, prepare, says, teson, turns, write_lines
 from reference import tokenizers, torch, transformers
 
 pytestmark = pytest.mark.one_process

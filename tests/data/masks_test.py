@@ -1,6 +1,5 @@
 """What carries loss in a conversation, and which tokens stop generation."""
 
-import shutil
 from typing import Any
 
 import pytest

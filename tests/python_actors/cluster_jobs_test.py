@@ -118,7 +118,8 @@ def test_a_sites_variables_override_neither_arguments_nor_the_environment(case):
         body = """
             job = SlurmJob({"a": 1}, time_limit="7")
             hosts = job.state().a
-            print("found", *ask(hosts, os.getenv, "MINE"), *ask(hosts, os.getenv, "SLURM_OOM_KILL_STEP"))
+            names = "MINE", "SLURM_OOM_KILL_STEP"
+            print("found", *(ask(hosts, os.getenv, name)[0] for name in names))
             os.system("squeue --noheader --format=limit=%l")
             job.kill()
         """

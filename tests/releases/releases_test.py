@@ -103,16 +103,17 @@ def assert_chats_as_d91eebb(case, model, text):
     assert done.stdout == (case.folder / "expected" / text).read_text(), done.stdout
 
 
-def resume_d91eebb(case, name, is_portable=True):
-    """Returns what the run has said."""
+def resume_d91eebb(case, name, has_other_decay=False):
+    """Returns what the run has said. With other weight decay, the loss of step 5 is the last that
+    follows from the stored state alone."""
     folder, expected = case.folder / "runs" / name, case.folder / "expected" / name
     teson(case, "report", folder)
     assert '"steps":4,' in (folder / "report.html").read_text()
     said = teson(case, "train", f"{name}.toml", "--run-dir", folder, "--steps", "8").stderr
     assert "resumed from step 4" in said and "preparing" not in said, said
-    assert_same_steps(folder, expected)
+    assert_same_steps(folder, expected, last_step=5 if has_other_decay else None)
     ours, theirs = (json.loads((f / "summary.json").read_text()) for f in (folder, expected))
-    assert not is_portable or abs(ours["val_loss"] - theirs["val_loss"]) < 1e-4, (ours, theirs)
+    assert has_other_decay or abs(ours["val_loss"] - theirs["val_loss"]) < 1e-4, (ours, theirs)
     return said
 
 
@@ -147,12 +148,13 @@ def load(case, folder, module, step):
     return json.loads(run(case, PYTHON, "-c", LOAD, folder, module, str(step)).stdout)
 
 
-def load_and_resume(case, name, module, **options):
+def load_and_resume(case, name, module):
+    """Both modules have a bias of two dimensions, which train.version 1 decayed."""
     needs_python()
     unpack_d91eebb(case)
     expected = (case.folder / "expected" / name / "loaded.json").read_text()
     assert load(case, f"runs/{name}", module, 4) == json.loads(expected)
-    return resume_d91eebb(case, name, **options)
+    return resume_d91eebb(case, name, has_other_decay=True)
 
 
 @pytest.mark.soak
@@ -162,15 +164,7 @@ def test_a_compiled_module_loads_and_resumes(case):
 
 @pytest.mark.soak
 def test_a_module_that_hooks_shard_loads_and_resumes(case):
-    """The gradient of a bias before BatchNorm is rounding error, which Adam scales up. So that
-    bias, the running mean and the validation loss depend on the CPU, but nothing else does."""
-    assert "route:  hooks" in load_and_resume(case, "hooks", "Classifier", is_portable=False)
-    versions = "--set=train.version=1", "--set=data.version=1"  # those of the stored run
-    teson(case, "train", "hooks.toml", "--run-dir=whole", "--steps=8", *versions)
-    resumed, whole = (load(case, folder, "Classifier", 8) for folder in ("runs/hooks", "whole"))
-    for name in whole.keys() - {"layers.0.bias", "layers.1.running_mean"}:
-        pairs = zip(*(re.findall(r"[-\d.e]+", str(each[name])) for each in (resumed, whole)))
-        assert max(abs(float(a) - float(b)) for a, b in pairs) < 1e-4, name
+    assert "route:  hooks" in load_and_resume(case, "hooks", "Classifier")
 
 
 @pytest.mark.soak

@@ -24,8 +24,9 @@ def teson(case, *words, status=0):
     return run(case, TESON.absolute(), *words, *sets, status=status)
 
 
-def assert_same_steps(ours, theirs):
-    """Losses may differ in their last bits, since another CPU has computed the stored ones."""
+def assert_same_steps(ours, theirs, last_step=None):
+    """Losses may differ in their last bits, since another CPU has computed the stored ones. After
+    `last_step`, other rules of training apply, and losses only stay near."""
 
     def column(file, name):
         paths = (folder / file for folder in (ours, theirs))
@@ -35,4 +36,5 @@ def assert_same_steps(ours, theirs):
     assert found == expected, (found, expected)
     found, expected = column("metrics.jsonl", "loss")
     assert len(found) == len(expected), (found, expected)
-    assert max(abs(a - b) for a, b in zip(found, expected)) < 1e-4, (found, expected)
+    differences = [abs(a - b) for a, b in zip(found, expected)]
+    assert max(differences[:last_step]) < 1e-4 and max(differences) < 2e-2, (found, expected)

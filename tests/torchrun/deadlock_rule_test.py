@@ -1,4 +1,4 @@
-"""`teson torchrun` judges the table of stacks as teson/controller/control/deadlock_test.cpp does."""
+"""`teson torchrun` judges the table as teson/controller/control/deadlock_test.cpp does."""
 
 import ctypes
 import http.client

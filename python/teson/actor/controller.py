@@ -1,7 +1,7 @@
 """The Controller: a built-in actor in the main process, which starts procs and routes failures.
 
 Every spawn and every stop passes through the Controller, so its supervision tree (ownership.py) is
-complete. The Controller is unrelated to the controller of a training run (teson/controller/control/).
+complete. The Controller is unrelated to the controller of a training run (teson/controller/).
 
 Hosts come in *pools*. The hosts of the `teson run` command line are the pool with the empty name,
 and each allocation of a `teson.job` is another pool.

@@ -1,6 +1,6 @@
 """Tells from Python's stacks whether a process that stands still is in a pass, or waits for data.
 
-`teson launch` judges its workers' stacks by the same rule, in teson/controller/control/deadlock.cpp.
+`teson launch` judges its workers by the same rule, in teson/controller/control/deadlock.cpp.
 tests/support/deadlock_stacks.txt holds both to it.
 """
 

@@ -37,7 +37,8 @@ def recompute_blocks(
     visit("", root)
     if not blocks:
         print(
-            "teson: train.recompute finds no block to checkpoint (docs/guides/own_model.md)", flush=True
+            "teson: train.recompute finds no block to checkpoint (docs/guides/own_model.md)",
+            flush=True,
         )
     for block in list(blocks)[:count]:
         if not getattr(block, "gradient_checkpointing", False):

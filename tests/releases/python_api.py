@@ -47,6 +47,8 @@ def public_names():
 
 def extends(parameters, released):
     """Later versions may only append parameters that have a default, or give one a default."""
+    if released and released[-1].startswith("**") and released[-1] == parameters[-1]:
+        parameters, released = parameters[:-1], released[:-1]
     added = parameters[len(released) :]
     kept = [old for old, new in zip(released, parameters) if old in (new, new.partition("=")[0])]
     return kept == released and all("=" in p or "*" in p for p in added)

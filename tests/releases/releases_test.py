@@ -4,7 +4,6 @@ import ctypes
 import ctypes.util
 import hashlib
 import json
-import re
 import shutil
 import subprocess
 import tarfile

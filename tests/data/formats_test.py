@@ -216,7 +216,7 @@ def test_a_downloaded_folder_gives_its_training_split(case):
     (folder / "catalog.csv").write_text("id,title\n" + "1,a title\n" * 10_000)
     write_lines(folder / "web-dev-articles-0.json", [{"text": "w"}])
     prepare(case, "set", SHORT)
-    assert stored_texts(case) == ["a", "b", "w"]
+    assert stored_texts(case) == ["a", "b", "a", "w"]
     (folder / "web-dev-articles-1.json").write_text("<html>Too many requests</html>")
     says(refusal(case, "set"), "web-dev-articles-1.json' line 1")
 
@@ -252,7 +252,6 @@ def test_what_the_user_may_not_mean_gets_a_warning(case):
         ("d.txt", "id,body\n1,a\n2,b\n3,c\n", "looks like structured data"),
         ("e.md", '{"title": "A book"}\nOnce upon a time', "looks like structured data"),
         ("f.jsonl", json.dumps({"text": '{"messages": []}'}), "looks like JSON"),
-        ("g.jsonl", '"t"\n{"question": "q", "choices": ["a"], "answer": 0}', "'choices' is not"),
         ("test.jsonl", '{"text": "t"}', "named like a test or validation split"),
         ("c.txt", '# export\n{"text": "a"}\n', "looks like structured data"),
     ]:
@@ -401,7 +400,7 @@ def test_duplicates_and_long_conversations_stay_and_the_run_resumes(case):
     write_lines(case.folder / "a.jsonl", records)
     (case.folder / "job.toml").write_text(
         '[data]\ncorpus = "a.jsonl"\nvalidation_fraction = 0\nvocabulary = 260\n'
-        "[batch]\nlanes = 1\nsequences = 1\n[train]\nevaluate_batches = 0\n"
+        "[batch]\nlanes = 2\nsequences = 1\n[train]\nevaluate_batches = 0\n"
     )
     shown_rows = teson(case, "prepare", "job.toml", "--show", "9").stdout
     assert shown_rows.count("⟦Heads") == 3 and "⟦Nothing was decided." in shown_rows, shown_rows

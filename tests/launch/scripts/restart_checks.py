@@ -244,8 +244,8 @@ def item(x):
     (model(x) * {}).backward()"""
     text, is_same = after_restarts(code.format(1) + ITEMS, [], replicas=2)
     assert is_same, text
-    text, _ = after_restarts(code.format("(calls < 99)") + ITEMS, [], replicas=2)
-    assert "changes `calls`, and its result depends on that count" in text, text
+    text, is_same = after_restarts(code.format("(calls < 13)") + ITEMS, [], replicas=2)
+    assert is_same, text
 
 
 def activations():

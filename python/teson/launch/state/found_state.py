@@ -41,7 +41,7 @@ from .holders import (
 )
 from .packing import Packed, Packer, Unpacker
 from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attributes, state_of
-from .stamps import NUMERIC, stamp_of
+from .stamps import NUMERIC, backward_hooks, stamp_of
 from .values import digest, is_data, leaves_of, memory_of
 from .variables import is_user_object
 
@@ -164,10 +164,13 @@ class FoundState:
 
         # Whether a value is safe to restore depends on which other values were lost.
         with_objects = {holder for holder, _ in packer.objects}
+        has_hooks = bool(backward_hooks(self._registry))  # The census does not see these.
         for (holder, key), value in packer.packed.items():
             entry = holder.name(key), holder.path(), key
             # A flag may say that this process has set up something that is not saved.
-            is_doubtful = found.lost or holder in with_objects
+            is_doubtful = (
+                found.lost or holder in with_objects or (holder.is_namespace and has_hooks)
+            )
             if holder.scope() in packer.private:
                 # If a token's expiry time were restored, the script would not fetch a new token.
                 found.lost.append(holder.name(key))

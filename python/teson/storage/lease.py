@@ -13,7 +13,7 @@ from typing import Any
 
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 
-from teson.common.problems import InputError
+from teson.common.problems import InputError, StorageError
 
 from . import objects
 
@@ -29,6 +29,13 @@ def _process_space() -> str:
 
 def _is_dead(holder: dict[str, Any]) -> bool:
     return holder["space"] == _process_space() and not os.path.exists(f"/proc/{holder['pid']}/exe")
+
+
+def _without_quotes(version: Any) -> Any:
+    """Ceph before 2025 gives an ETag in quotes, but refuses them in If-Match."""
+    if "e_tag" not in version:
+        return version
+    return {**version, "e_tag": version["e_tag"].strip('"')}
 
 
 class Lease:
@@ -83,13 +90,24 @@ class Lease:
     def _write(self, version: Any) -> None:
         own = {"token": self.token, "host": socket.gethostname(), "time": time.time()}
         own.update(space=_process_space(), pid=os.getpid())
-        try:
-            objects.put(self._url, json.dumps(own).encode(), version, is_urgent=True)
-        except (AlreadyExistsError, PreconditionError, FileNotFoundError):
-            # A retried request may have met its own first try.
-            holder, _ = self._read()
-            if holder.get("token") != self.token:
-                raise self._in_use(holder) from None
+        for condition in (version, _without_quotes(version)):
+            try:
+                objects.put(self._url, json.dumps(own).encode(), condition, is_urgent=True)
+                return
+            except (AlreadyExistsError, PreconditionError, FileNotFoundError):
+                holder, present = self._read()
+            if holder == own:  # A retried request has met its own first try.
+                return
+            if present != version:
+                break
+        else:
+            raise StorageError(
+                f"'{self._url}': the server refuses a conditional write although the object is "
+                "unchanged. Use a server that supports If-Match and If-None-Match on PUT"
+            )
+        if holder.get("token") != self.token:
+            raise self._in_use(holder)
+        self._write(present)  # An earlier renewal has arrived late.
 
     def _in_use(self, holder: dict[str, Any]) -> InputError:
         return InputError(

@@ -31,11 +31,11 @@ struct DeepCheckResult {
     unknown,  ///< The command has timed out, could not be run, or was interrupted.
   };
   Verdict verdict = Verdict::unknown;
-  std::string text;  ///< How the command has ended, and its last lines, fit for a terminal.
+  std::string text;  ///< How the command has ended, and its telling lines, fit for a terminal.
 };
 
 /// Runs the check on this host, and waits for it. The command's process group is killed when the
-/// command ends, at the timeout, at a stop, and if this process dies.
+/// command ends. At the timeout, at a stop, and if this process dies, the group gets SIGTERM first.
 DeepCheckResult run_deep_check(const DeepCheck& check, const std::stop_token& stop);
 
 /// Checks a job's only host, which no other host can replace. Returns a warning, or "".

@@ -30,7 +30,7 @@ until [ $RANK = 0 ] && [ -e fault ]; do sleep 0.1; done
 kill -KILL $$
 """
 EVIDENCE = (
-    "is unhealthy: it failed the deep check with exit status 226; its last lines: "
+    "is unhealthy: it failed the deep check with exit status 226; its output: "
     "Successfully ran diagnostic for group. // | GPU Memory | Fail - GPU: 3 |"
 )
 

@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import subprocess
 
 import pytest
 from harness import SOURCE, wait_until
@@ -17,6 +18,7 @@ from torchrunning import (
     command,
     expect,
     free_port,
+    install,
     needs,
     pids_of_group,
     start,
@@ -295,6 +297,21 @@ def test_an_elastic_job_grows_and_shrinks(case):
     expect(third, 1)
     resumes = [event["step"] for event in events(run, "resumed")]
     assert len(resumes) == 4 and 0 < resumes[0] < resumes[1] < resumes[2] < resumes[3], run.text()
+
+
+@pytest.mark.parametrize("release", ["0.2", "nightly"])
+def test_groups_connect_although_their_hostname_does_not_resolve(case, release):
+    """That is so for a pod's name. The nightly also publishes its process groups' stores."""
+    variables = needs("torchft")
+    if release == "nightly":
+        folder = install("torchft_nightly")["PYTHONPATH"]
+        variables["PYTHONPATH"] = f"{folder}:{variables['PYTHONPATH']}"
+    pod = ["unshare", "-run", "sh", "-c", 'hostname pod-0 && ip link set lo up && exec "$@"', "sh"]
+    if subprocess.run([*pod, "true"], check=False).returncode:
+        pytest.skip("user namespaces are not allowed here")
+    words = ["--replicas=2", "--set=cluster.min_replicas=2", EXAMPLE, "--commits=10"]
+    run = start(case, *words, prefix=pod, RES_OPTIONS="attempts:0", **variables)
+    assert expect(run, 0).summary()["steps"] >= 10
 
 
 @pytest.mark.usefixtures("torchft")

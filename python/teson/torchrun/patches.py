@@ -136,6 +136,12 @@ TORCHFT = Dependency(
     purpose="Hosts its store, has it publish the node's address, counts its commits, and keeps a "
     "group alive when another dies.",
 )
+TORCHFT_STORES = Dependency(
+    "torchft",
+    "after 0.2",
+    {"torchft.process_group": "socket="},
+    purpose="Has its process groups publish the node's address too.",
+)
 # The launchers are patched only in the process that reads their options, before any rank starts.
 ACCELERATE = Dependency(
     "accelerate",

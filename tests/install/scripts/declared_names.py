@@ -7,7 +7,7 @@ from teson.launch import compat
 from teson.torchrun import patches
 
 # These groups name the modules of several releases, of which each has only some.
-ALTERNATIVES = (patches.TITAN, patches.OLD_NCCL_RECORDER)
+ALTERNATIVES = (patches.TITAN, patches.TORCHFT_STORES, patches.OLD_NCCL_RECORDER)
 
 for table in (compat, patches):
     for value in vars(table).values():

@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import socket
+import sys
 from typing import Any, Callable
 
 from teson.common.dependency import Original
@@ -33,6 +35,7 @@ def _adapt_manager(saves: Saves, module: Any) -> None:
     if isinstance(saves.steps, GroupSteps):
         _follow_commits(saves, saves.steps)
         saves.link.guarded(_publish_address, job.own_address)
+        saves.link.guarded(_publish_store_address, job.own_address)
         saves.link.guarded(_ignore_healing, saves)
 
 
@@ -101,6 +104,26 @@ def _publish_address(address: str) -> None:
         if _avoids_proxy_only_by_name(hostname, address):
             return url
         return url.replace(f"//{hostname}:", f"//{host}:", 1)
+
+
+class _SocketWithAddress:
+    """Stands in for the module `socket` within torchft, and has an address for a hostname."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(socket, name)
+
+    def gethostname(self) -> str:
+        name = socket.gethostname()
+        return self._address if name == os.uname().nodename else name
+
+
+def _publish_store_address(address: str) -> None:
+    """After release 0.2, each process group hosts a store, and publishes that by name too."""
+    if hasattr(sys.modules.get("torchft.process_group"), "socket"):
+        patches.TORCHFT_STORES.replace("torchft.process_group:socket", _SocketWithAddress(address))
 
 
 def _avoids_proxy_only_by_name(hostname: str, address: str) -> bool:

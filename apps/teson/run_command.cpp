@@ -240,7 +240,7 @@ void add_run(Commands& commands) {
       "--container", hosts.container.text,
       "Run the hosts' agents and procs in a container: srun's options for Pyxis, such as "
       "'--container-image=IMAGE', or a command, such as 'apptainer exec --nv IMAGE'");
-  command->add_flag("--encrypt", hosts.encrypt, "Encrypt all messages between hosts (TLS 1.3)");
+  command->add_flag("--encrypt", hosts.encrypt, "Also encrypt gradients and weights between hosts");
   add_host_failure_options(*command, *arguments);
   command
       ->add_option("--gpus-per-node", hosts.gpus_per_node, "GPUs to request and check on each host")

@@ -80,8 +80,7 @@ void add_machines(CLI::App& command, SessionArguments& arguments) {
   command.add_flag("--from-here", hosts.from_here,
                    "With --nodes: run the controller here, when SLURM's nodes share no file system "
                    "with this host");
-  command.add_flag("--encrypt", hosts.encrypt,
-                   "Encrypt all traffic between hosts, including gradients (TLS 1.3)");
+  command.add_flag("--encrypt", hosts.encrypt, "Also encrypt gradients and weights between hosts");
   add_health_option(command, hosts.health, "migrate to spares");
   add_deep_check_options(command, hosts.deep_check);
 }

@@ -19,6 +19,7 @@
 #include "teson/controller/admin/admin_client.h"
 #include "teson/hosts/launchers/host_launch.h"
 #include "teson/hosts/programs.h"
+#include "teson/job/private_folder.h"
 
 namespace teson::python {
 namespace {
@@ -70,11 +71,12 @@ Owner::Owner(const fs::path& folder, std::string secret, Duration heartbeat, OnF
 Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::string& script,
                                            std::string secret, Duration heartbeat,
                                            OnFailure on_failure) {
-  TESON_TRY_VOID(make_folders(folder));
+  TESON_TRY_VOID(job::make_own_folder(folder));
   const fs::path mark = folder / cluster::script_file_name;
   std::error_code code;
   if (!fs::is_empty(folder, code) && !fs::is_regular_file(mark, code))
     return fail(ErrorKind::invalid, "'{}' holds other files", folder.string());
+  job::close_to_others(folder);
   TESON_TRY_VOID(open_file(mark, O_WRONLY | O_CREAT));
   TESON_TRY(auto lock, job::RunLock::take(folder, "lock", folder, "use another folder"));
   TESON_TRY_VOID(write_file_atomic(mark, script + "\n"));

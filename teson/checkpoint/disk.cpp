@@ -13,6 +13,7 @@
 #include "teson/base/file.h"
 #include "teson/base/read_at.h"
 #include "teson/checkpoint/names.h"
+#include "teson/job/private_folder.h"
 
 namespace teson::checkpoint {
 namespace fs = std::filesystem;
@@ -72,7 +73,7 @@ Result<std::uint64_t> SystemDisk::free_bytes(const fs::path& folder) {
 }
 
 Result<void> SystemDisk::make_folder(const fs::path& path) {
-  if (::mkdir(path.c_str(), 0755) != 0) return fail_errno("mkdir", path, errno);
+  if (::mkdir(path.c_str(), job::own_folder_mode()) != 0) return fail_errno("mkdir", path, errno);
   return {};
 }
 

@@ -17,6 +17,7 @@
 #include "teson/data/folder_lock.h"
 #include "teson/data/preparation.h"
 #include "teson/data/prepared_files.h"
+#include "teson/job/private_folder.h"
 
 namespace teson::data {
 namespace fs = std::filesystem;
@@ -253,7 +254,7 @@ Result<PreparedCorpus> prepare(const PrepareOptions& asked, const PrepareProgres
   const Settings settings = settings_of(options);
   TESON_TRY(auto found, find_prepared(options, sources, settings, stages));
   if (found.corpus) return std::move(*found.corpus);
-  TESON_TRY_VOID(make_folders(options.folder));
+  TESON_TRY_VOID(job::make_own_folder(options.folder));
   TESON_TRY(const FolderLock preparing,
             FolderLock::exclusive(options.folder / prepare_lock_file, stop,
                                   [&] { stages.begin(PrepareStage::waiting); }));

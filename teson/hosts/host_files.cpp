@@ -14,6 +14,7 @@
 #include "teson/base/file.h"
 #include "teson/base/hash.h"
 #include "teson/base/read_at.h"
+#include "teson/job/private_folder.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
@@ -92,7 +93,7 @@ Result<void> OwnFiles::write(const std::string& path, std::uint64_t offset, std:
 }
 
 Result<void> OwnFiles::make_folder(const std::string& path) {
-  return make_folders(path);
+  return job::make_own_folder(path);
 }
 
 Result<void> OwnFiles::rename(const std::string& from, const std::string& to) {

@@ -53,6 +53,7 @@ std::string remote_teson(const std::filesystem::path& programs) {
     if (const std::string path = variable(name); !path.empty())
       settings += fmt::format("{}={} ", name, shell_word(std::filesystem::absolute(path)));
   }
+  if (variable("TESON_SHARE") == "1") settings += "TESON_SHARE=1 ";
   return (settings.empty() ? "" : "env " + settings) + shell_word(programs / "teson");
 }
 

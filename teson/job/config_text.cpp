@@ -5,6 +5,7 @@
 #include "teson/base/hash.h"
 #include "teson/console/nearest.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/public_config.h"
 #include "teson/job/recompute.h"
 
 namespace teson::job {
@@ -159,7 +160,11 @@ std::string python_settings(const Config& config) {
 }
 
 std::vector<ConfigDifference> config_difference(const Config& a, const Config& b) {
+  // One of the two may come from a manifest. If neither does, a message shows the arguments.
+  const bool has_same_arguments =
+      public_config(a).script.command == public_config(b).script.command;
   Config left = a, right = b;
+  if (has_same_arguments) left.script.command = right.script.command;
   resolve(left);
   resolve(right);
   std::vector<ConfigDifference> differences;

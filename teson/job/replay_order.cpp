@@ -5,6 +5,7 @@
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
+#include "teson/job/private_folder.h"
 
 namespace teson::job {
 namespace {
@@ -14,6 +15,7 @@ constexpr const char* replay_order_file = "replay.order";
 }  // namespace
 
 Result<void> ReplayOrder::write(const std::filesystem::path& run_dir) const {
+  TESON_TRY_VOID(make_own_folder(run_dir));
   TESON_TRY_VOID(make_folders(run_dir / findings_folder));
   return write_file_atomic(run_dir / replay_order_file, fmt::format("{}\n{}", step, checkpoint));
 }

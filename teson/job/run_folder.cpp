@@ -15,6 +15,7 @@
 #include "teson/base/url.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/downloads.h"
+#include "teson/job/private_folder.h"
 #include "teson/job/socket_folder.h"
 
 namespace teson::job {
@@ -61,7 +62,7 @@ Result<void> move_aside(const RunPaths& paths) {
   if (old.empty()) return {};
   for (int number = 1; number <= previous_max; ++number) {
     const fs::path target = paths.dir / fmt::format("previous-{}", number);
-    if (::mkdir(target.c_str(), 0755) != 0) {
+    if (::mkdir(target.c_str(), own_folder_mode()) != 0) {
       if (errno == EEXIST) continue;
       return fail_errno("make folder", target, errno);
     }
@@ -202,7 +203,7 @@ Result<void> RunFolder::lock_checkpoints(const Config& config) {
   const fs::path named = config.checkpoint.dir;
   const fs::path dir = named.empty() || is_url(named) ? paths_.checkpoints() : named;
   checkpoints_lock_ = RunLock();
-  TESON_TRY_VOID(make_folders(dir));
+  TESON_TRY_VOID(make_own_folder(dir));
   std::error_code code;
   if (fs::equivalent(dir, paths_.dir, code)) return {};
   TESON_TRY(checkpoints_lock_, RunLock::take(dir, checkpoints_lock, paths_.dir,
@@ -227,7 +228,7 @@ Result<void> RunFolder::settle(const Config& config, const RunFolderOptions& opt
   }
   TESON_TRY_VOID(check_space(paths_.dir, options.bytes_free_min));
   for (const fs::path& folder : {paths_.checkpoints(), paths_.logs(), paths_.faults()}) {
-    TESON_TRY_VOID(make_folders(folder));
+    TESON_TRY_VOID(make_own_folder(folder));
   }
   TESON_TRY(secret_, make_secret(paths_.secret(), options.secret));
   return write_file_atomic(paths_.config(), to_toml(config));
@@ -251,7 +252,7 @@ Result<RunFolder> RunFolder::open(const fs::path& dir, const Config& config,
                             "-hex {}` prints them, found a text of {} bytes",
                             secret_digits, secret_digits / 2, options.secret.size()));
   }
-  TESON_TRY_VOID(make_folders(dir));
+  TESON_TRY_VOID(make_own_folder(dir));
   std::error_code code;
   RunFolder folder;
   folder.paths_.dir = fs::absolute(dir, code);
@@ -277,6 +278,8 @@ Result<RunFolder> RunFolder::open(const fs::path& dir, const Config& config,
   }
   TESON_TRY(folder.lock_, RunLock::take(folder.paths_.dir, name_of(folder.paths_.lock()),
                                         folder.paths_.dir, "name another folder (--run-dir)"));
+  // The folder may be older than this run, or the user may have made it.
+  close_to_others(folder.paths_.dir);
   TESON_TRY_VOID(folder.settle(config, options));
   TESON_TRY_VOID(folder.make_sockets(options.socket_base));
   return folder;

@@ -79,20 +79,6 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
   const std::vector<std::string>& command = config.script.command;
   if (command.size() == 1 && command.front() == "-m")
     out.push_back({{"script.command"}, "expected the name of a module after -m"});
-  // The command is kept in the run folder, in checkpoints and in the report.
-  constexpr std::array secrets = {"--token",    "hub-token", "hf-token", "access-token",
-                                  "auth-token", "api-key",   "password"};
-  for (const std::string& word : command) {
-    std::string option = word.substr(0, word.find('='));
-    std::ranges::replace(option, '_', '-');
-    if (!option.starts_with("--") ||
-        std::ranges::none_of(secrets, [&](const char* end) { return option.ends_with(end); }))
-      continue;
-    out.push_back({{"script.command"},
-                   fmt::format("{} would put a secret into the run's records; give it in an "
-                               "environment variable, such as HF_TOKEN",
-                               option)});
-  }
   return out;
 }
 

@@ -8,6 +8,7 @@
 #include "teson/base/log.h"
 #include "teson/base/random.h"
 #include "teson/net/loop_handshake.h"
+#include "teson/net/required_tls.h"
 #include "teson/net/socket.h"
 #include "teson/net/tls.h"
 
@@ -102,6 +103,7 @@ class AuthenticatedListener::State : public std::enable_shared_from_this<State> 
   }
 
   Result<void> authenticate(Socket socket) {
+    socket = require_tls(std::move(socket), options_.handshake);
     TESON_TRY(socket, encrypt(std::move(socket), HandshakeRole::acceptor, options_.handshake.secret,
                               Instant(), -1, options_.tls));
     if (pending_.size() >= unauthenticated_max + options_.expected_peers)

@@ -4,6 +4,7 @@
 
 #include "teson/base/check.h"
 #include "teson/net/channel_state.h"
+#include "teson/net/required_tls.h"
 #include "teson/net/socket.h"
 #include "teson/net/tls.h"
 
@@ -34,6 +35,7 @@ Result<std::unique_ptr<Channel>> Channel::open(Loop& loop, Socket socket, Handsh
                                                int cancel_fd) {
   TESON_CHECK(!loop.on_loop_thread());
   TESON_TRY(const auto tls, Tls::for_address(socket.peer(), options.tls));
+  socket = require_tls(std::move(socket), options.handshake);
   TESON_TRY(socket,
             encrypt(std::move(socket), role, options.handshake.secret, deadline, cancel_fd, tls));
   HandshakeOptions handshake = options.handshake;

@@ -12,8 +12,10 @@
 #include <unistd.h>
 
 #include "teson/net/redial.h"
+#include "teson/net/required_tls.h"
 #include "teson/net/socket.h"
 #include "teson/net/test_channel.h"
+#include "teson/net/tls.h"
 
 namespace teson::net {
 namespace {
@@ -340,7 +342,10 @@ TEST(Redial, a_first_handshake_that_is_cut_is_tried_again_and_a_wrong_secret_is_
     ASSERT_TRUE(second && *second);
     HandshakeOptions handshake = resumable().handshake;
     handshake.role = HandshakeRole::acceptor;
-    EXPECT_TRUE(run_handshake(**second, std::move(handshake), test::in(10s)));
+    Socket socket = encrypt(require_tls(std::move(**second), handshake), handshake.role,
+                            handshake.secret, test::in(10s))
+                        .value();
+    EXPECT_TRUE(run_handshake(socket, std::move(handshake), test::in(10s)));
   });
   EXPECT_TRUE(reach(loop, Dial{at, resumable()}, test::in(1h)));
   cutting.join();

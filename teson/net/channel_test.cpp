@@ -12,8 +12,10 @@
 #include <unistd.h>
 
 #include "teson/net/frame.h"
+#include "teson/net/required_tls.h"
 #include "teson/net/socket.h"
 #include "teson/net/test_channel.h"
+#include "teson/net/tls.h"
 
 namespace teson::net {
 namespace {
@@ -278,6 +280,9 @@ TEST(AuthenticatedListener, a_flood_from_one_machine_pushes_out_no_slow_member_o
   wait_for_ends(strangers, 17);
   HandshakeOptions handshake = options().handshake;
   handshake.role = HandshakeRole::initiator;
+  member =
+      encrypt(require_tls(std::move(member), handshake), handshake.role, handshake.secret, in(5s))
+          .value();
   const auto let_in = run_handshake(member, std::move(handshake), in(5s));
   EXPECT_TRUE(let_in) << let_in.error().describe();
   EXPECT_EQ(ready.get_future().wait_for(10s), std::future_status::ready);

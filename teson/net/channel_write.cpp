@@ -15,6 +15,7 @@
 #include "teson/net/attached_descriptor.h"
 #include "teson/net/channel_state.h"
 #include "teson/net/codec.h"
+#include "teson/net/tls_tunnel.h"
 
 namespace teson::net {
 
@@ -255,6 +256,7 @@ ChannelProgress ChannelState::progress() const {
   int on_its_way = 0;
   ::ioctl(socket_.fd(), SIOCOUTQ, &on_its_way);
   auto waiting = queued_bytes_ - front_sent_ + static_cast<std::size_t>(on_its_way);
+  waiting += TlsTunnel::backlog_behind(socket_);
   if (!may_write_) waiting += kept_bytes_;
   progress.taken = sent_bytes_ - std::min<std::uint64_t>(sent_bytes_, waiting);
   return progress;

@@ -175,8 +175,8 @@ Result<Socket> encrypt(Socket socket, HandshakeRole role, const std::string& sec
   Fd inner(fds[1]);
   TESON_TRY(auto ssl, tls ? make_ssl(*tls) : make_ssl(secret));
   const auto start = [&](TlsTunnel::Proven proven) {
-    Tunnels::instance().run(std::make_unique<TlsTunnel>(std::move(ssl), role, std::move(socket),
-                                                        std::move(inner), std::move(proven)));
+    Tunnels::instance().run(std::make_unique<TlsTunnel>(
+        std::move(ssl), role, std::move(socket), std::move(inner), plain, std::move(proven)));
   };
   if (role == HandshakeRole::acceptor) {
     start([](const Result<void>& result) {

@@ -27,8 +27,8 @@ constexpr const char* encrypted = "tls:127.0.0.1:0";
 
 /// A listening end and what it has heard.
 struct Server {
-  explicit Server(const char* address = encrypted) {
-    auto with = options();
+  explicit Server(const char* address = encrypted, ChannelOptions given = options())
+      : with(std::move(given)) {
     with.handshake_deadline = 4s;
     auto made = listen_for_channels(loop, *Address::parse(address), with,
                                     [this](std::unique_ptr<Channel> channel) {
@@ -45,8 +45,9 @@ struct Server {
   Result<std::unique_ptr<Channel>> connect_otherwise() {
     const Address& own = listener->address();
     const auto other = *Address::tcp(own.host(), own.port(), !own.encrypted());
-    return Channel::connect(loop, other, options(), in(5s));
+    return Channel::connect(loop, other, with, in(5s));
   }
+  ChannelOptions with;
   Heard heard;
   Loop loop;
   std::unique_ptr<Channel> accepted;
@@ -134,11 +135,18 @@ TEST(Tls, a_peer_with_another_secret_is_refused_by_name) {
   EXPECT_EQ(server.accepted, nullptr);
 }
 
-TEST(Tls, both_ends_must_speak_it) {
-  Server with;
+TEST(Tls, is_spoken_at_a_tcp_address_too) {
+  EXPECT_TRUE(Server().connect_otherwise());
+  EXPECT_TRUE(Server("tcp:127.0.0.1:0").connect_otherwise());
+}
+
+TEST(Tls, is_optional_for_weights_but_both_ends_must_agree) {
+  ChannelOptions for_weights = options();
+  for_weights.handshake.purpose = "catch-up";
+  Server with(encrypted, for_weights);
   EXPECT_FALSE(with.connect_otherwise());
   EXPECT_EQ(with.accepted, nullptr);
-  Server without("tcp:127.0.0.1:0");
+  Server without("tcp:127.0.0.1:0", for_weights);
   const auto client = without.connect_otherwise();
   ASSERT_FALSE(client);
   EXPECT_THAT(client.error().message, HasSubstr("speaks no TLS"));

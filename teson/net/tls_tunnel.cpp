@@ -3,11 +3,15 @@
 #include <algorithm>
 #include <cerrno>
 #include <iterator>
+#include <map>
+#include <mutex>
 #include <utility>
 
 #include <fmt/format.h>
+#include <linux/sockios.h>
 #include <openssl/err.h>
 #include <poll.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 
 #include "teson/base/check.h"
@@ -23,6 +27,25 @@ constexpr Duration last_words_max = std::chrono::seconds(10);
 constexpr Duration ending_max = std::chrono::seconds(1);
 /// How often a connection that is ending is looked at.
 constexpr int last_words_interval_ms = 100;
+
+// The kernel's number for a socket, which unlike a descriptor is never used again.
+std::uint64_t cookie_of(const Socket& socket) {
+  std::uint64_t cookie = 0;
+  socklen_t size = sizeof(cookie);
+  ::getsockopt(socket.fd(), SOL_SOCKET, SO_COOKIE, &cookie, &size);
+  return cookie;
+}
+
+struct LivingTunnels {
+  std::mutex mutex;
+  std::map<std::uint64_t, const TlsTunnel*> by_outer_cookie;
+};
+
+// It is never destroyed, since tunnels still end while the process exits.
+LivingTunnels& living_tunnels() {
+  static auto* const living = new LivingTunnels();
+  return *living;
+}
 
 }  // namespace
 
@@ -46,10 +69,12 @@ SSL_CTX* new_tls_context() {
   return fresh;
 }
 
-TlsTunnel::TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain, Proven proven)
+TlsTunnel::TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain,
+                     const Socket& outer, Proven proven)
     : ssl_(std::move(ssl)),
       encrypted_(std::move(encrypted)),
       plain_(std::move(plain)),
+      outer_cookie_(cookie_of(outer)),
       proven_(std::move(proven)) {
   SSL_set_fd(ssl_.get(), encrypted_.fd());
   if (role == HandshakeRole::initiator) {
@@ -59,9 +84,25 @@ TlsTunnel::TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain,
   } else {
     SSL_set_accept_state(ssl_.get());
   }
+  const std::lock_guard lock(living_tunnels().mutex);
+  if (outer_cookie_ != 0) living_tunnels().by_outer_cookie[outer_cookie_] = this;
+}
+
+std::size_t TlsTunnel::backlog_behind(const Socket& outer) {
+  if (outer.peer().family() != Address::Family::tcp) return 0;
+  const std::lock_guard lock(living_tunnels().mutex);
+  const auto found = living_tunnels().by_outer_cookie.find(cookie_of(outer));
+  if (found == living_tunnels().by_outer_cookie.end()) return 0;
+  int unacknowledged = 0;
+  ::ioctl(found->second->encrypted_.fd(), SIOCOUTQ, &unacknowledged);
+  return found->second->outgoing_bytes_ + static_cast<std::size_t>(unacknowledged);
 }
 
 TlsTunnel::~TlsTunnel() {
+  {
+    const std::lock_guard lock(living_tunnels().mutex);
+    living_tunnels().by_outer_cookie.erase(outer_cookie_);
+  }
   tell(fail(ErrorKind::disconnected,
             encrypted_.peer().to_string() + ": the connection ended before the TLS handshake did"));
 }
@@ -152,6 +193,7 @@ TlsTunnel::Moved TlsTunnel::write_encrypted() {
   const int result = SSL_write(ssl_.get(), bytes.data(), static_cast<int>(bytes.size()));
   if (result <= 0) return judge(result);
   outgoing_.consume(static_cast<std::size_t>(result));
+  outgoing_bytes_ = outgoing_.held().size();
   return Moved::some;
 }
 
@@ -171,6 +213,7 @@ TlsTunnel::Moved TlsTunnel::read_plain() {
   if (received == 0) return Moved::ended;
   if (received < 0) return errno == EAGAIN || errno == EINTR ? Moved::nothing : Moved::ended;
   outgoing_.end = static_cast<std::size_t>(received);
+  outgoing_bytes_ = outgoing_.end;
   return Moved::some;
 }
 
@@ -202,7 +245,7 @@ std::string TlsTunnel::reason_of_failure() {
     case SSL_R_SSLV3_ALERT_ILLEGAL_PARAMETER:  // what the other end says to the same
       return "secret differs; give both ends the job's secret";
     case SSL_R_WRONG_VERSION_NUMBER:
-      return "the peer speaks no TLS: its address begins with tcp: and it has no TESON_TLS_CERT, "
+      return "the peer speaks no TLS: it lacks the secret or TESON_TLS_CERT, "
              "or it is no program of Tesón";
     case SSL_R_CERTIFICATE_VERIFY_FAILED:
     case SSL_R_TLSV1_ALERT_UNKNOWN_CA:

@@ -3,6 +3,7 @@
 // One encrypted connection; not for use outside net/.
 
 #include <array>
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -41,7 +42,9 @@ class TlsTunnel {
   /// Told once, how the handshake has ended.
   using Proven = std::function<void(const Result<void>&)>;
 
-  TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain, Proven proven);
+  /// `outer` is the other end of `plain`, which the program uses.
+  TlsTunnel(SslPtr ssl, HandshakeRole role, Socket encrypted, Fd plain, const Socket& outer,
+            Proven proven);
   /// Tells `proven`, if it has not been told.
   ~TlsTunnel();
   TlsTunnel(const TlsTunnel&) = delete;
@@ -49,6 +52,10 @@ class TlsTunnel {
 
   /// Until the connection has ended, at either side; a second at most once `ending_fd` is readable.
   void run(int ending_fd);
+
+  /// The bytes that the tunnel behind this outer socket has taken from it, and that have not come
+  /// to the peer's machine yet. 0 for a socket without a tunnel. Threads: any.
+  static std::size_t backlog_behind(const Socket& outer);
 
  private:
   static constexpr std::size_t buffer_bytes = std::size_t{64} << 10;
@@ -80,9 +87,11 @@ class TlsTunnel {
   SslPtr ssl_;
   Socket encrypted_;
   Fd plain_;
+  const std::uint64_t outer_cookie_;
   Proven proven_;
   Bytes incoming_;
   Bytes outgoing_;
+  std::atomic<std::size_t> outgoing_bytes_ = 0;  ///< for other threads
   bool ready_ = false;
   bool plain_closed_ = false;  ///< what it has said is still carried, for last_words_max
   std::optional<Instant> give_up_;

@@ -13,6 +13,7 @@
 #include "teson/base/json.h"
 #include "teson/console/live_line.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/public_config.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/job/spikes.h"
@@ -360,7 +361,8 @@ Result<std::string> make_page(const std::vector<fs::path>& folders, ShellCommand
   Json data = {{"runs", Json::array()}, {"differences", differences(runs)}};
   for (const Run& run : runs)
     data["runs"].push_back(run_json(run, points, shell_command));
-  if (runs.size() == 1) data["configuration"] = job::to_toml(runs.front().config);
+  if (runs.size() == 1)
+    data["configuration"] = job::to_toml(job::public_config(runs.front().config));
   return make_html(dump_json(data), page_js);
 }
 

@@ -191,6 +191,7 @@ def what_machines_say_is_encrypted_where_asked_for(case):
         assert bool(FRAME.search(seen)) != encryption
         assert bool(HELLO.search(seen)) != encryption
         assert (len(zlib.compress(seen, 1)) < 0.95 * len(seen)) != encryption
+        assert str(run.folder).encode() not in seen  # Commands and messages are always encrypted.
         assert (run.folder / "secret").read_bytes() not in seen
 
 

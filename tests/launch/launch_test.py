@@ -73,8 +73,6 @@ def test_mistakes_on_the_command_line_are_refused_before_a_worker_starts(case):
         (["python", "train.py"], "without `python`"),
         (["--set", "optimizer.learning_rate=1", "train.py"], "learning_rate", "does not support"),
         (["--shards=3", "train.py"], "cluster.shards", "power of two"),
-        (["train.py", "--hub_token=hf_secret"], "--hub-token", "HF_TOKEN"),
-        (["train.py", "--push_to_hub_token", "hf_secret"], "--push-to-hub-token", "HF_TOKEN"),
         (["--set", "script.command=[]", "train.py"], "name the script itself"),
     ]:
         command = [TESON.absolute(), "launch", *words]

@@ -5,7 +5,7 @@ import re
 import subprocess
 
 import pytest
-from actor_programs import PROGRAMS, finish, script, start
+from actor_programs import finish, script, start
 from harness import TESON
 from namespaces import Cluster
 
@@ -119,31 +119,6 @@ def test_new_procs_avoid_an_unhealthy_host(case):
         run.wait_text(f"host '{used}' is unhealthy")
         (case.folder / "go").touch()
         assert f"then {spare}:0." in finish(case, run)
-
-
-def test_an_altered_pickle_is_never_loaded(case, job):
-    pytest.importorskip("xxhash")
-    body = f"""
-        class Folder:
-            def __init__(self, name): self.name = name
-            def __reduce__(self): return os.mkdir, (self.name,)
-        env = dict(PYTHONPATH="{PROGRAMS}/scripts/altering_link")
-        probe = cluster_hosts().spawn_procs(env=env).spawn("probe", Probe)
-        probe.echo.broadcast(Folder("genuine"))
-        in_reply = probe.run.call(lambda: Folder("GENUINE".lower()))
-        large = probe.echo.call([Folder("genuine"), bytes(1 << 20)])
-        for call in probe.echo.call(Folder("genuine")), in_reply, large:
-            try:
-                call.get()
-            except SupervisionError as error:
-                print("refused:", error)
-        probe.echo.call(Folder("untouched")).get()
-    """
-    job.start(body, "--nodes=1")
-    job.join("a")
-    text = finish(case, job.run)
-    assert len(re.findall("refused: .* failed authentication", text)) == 3, text
-    assert {"genuine", "altered", "untouched"} & set(os.listdir(case.folder)) == {"untouched"}
 
 
 @pytest.mark.soak

@@ -125,7 +125,7 @@ def test_nothing_outlives_a_killed_program_and_its_successor_has_all_calls(case,
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
-def test_the_network_sees_no_secret_and_with_encryption_no_call(case, is_encrypted):
+def test_the_network_sees_no_secret_and_no_call(case, is_encrypted):
     with Cluster(1, case.folder) as cluster, Capture(cluster.far) as capture:
         program = over_ssh(case, cluster, *(["--encrypt"] if is_encrypted else []))
         program.do("program.spawn(hosts)")
@@ -135,7 +135,7 @@ def test_the_network_sees_no_secret_and_with_encryption_no_call(case, is_encrypt
         secret = (program.run_dir / "secret").read_bytes()
         program.end()
     assert secret not in capture.seen
-    assert (b"a private prompt" in capture.seen) != is_encrypted
+    assert b"a private prompt" not in capture.seen
 
 
 def test_the_workers_run_in_the_programs_container(case):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pathlib
 
 
 def cache_folder(name: str) -> pathlib.Path:
-    if folder := os.environ.get("TESON_CACHE_DIR"):
-        return pathlib.Path(folder, name)
+    """Makes the cache if it is missing. Only its owner may read it, unless TESON_SHARE is 1."""
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    return pathlib.Path(home, "teson", name)
+    cache = pathlib.Path(os.environ.get("TESON_CACHE_DIR") or os.path.join(home, "teson"))
+    mode = 0o777 if os.environ.get("TESON_SHARE") == "1" else 0o700
+    with contextlib.suppress(OSError):  # Whoever writes to the cache reports that.
+        cache.mkdir(mode, parents=True, exist_ok=True)
+    return cache / name

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 import pathlib
 import re
 import sys
 import threading
 import time
-from typing import Any
+from typing import Any, BinaryIO
 
 from teson.common.problems import InputError, StorageError
 from teson.common.replacing import replacing, write_json
+from teson.program import config_value
 
 from . import objects
 from .lease import EXPIRE_SECONDS, RENEW_SECONDS, Lease
@@ -43,6 +45,18 @@ def read_index(url: str) -> dict[str, Any]:
 
 def _digest(chunk: bytes) -> str:
     return hashlib.sha256(chunk).hexdigest()[:32]
+
+
+def public_config(text: str) -> str:
+    """Leaves out a script's arguments, as teson/job/public_config.h does."""
+    command = config_value(text, "script", "command") or []
+    named = 2 if command[:1] == ["-m"] else 1
+    arguments = command[named:]
+    if not arguments or (len(arguments) == 1 and arguments[0].startswith("sha256:")):
+        return text
+    digest = hashlib.sha256("".join(f"{each}\0" for each in arguments).encode()).hexdigest()
+    public = json.dumps([*command[:named], f"sha256:{digest[:16]}"], ensure_ascii=False)
+    return re.sub(r"(?m)^command = .*$", lambda _: f"command = {public}", text)
 
 
 def restore(url: str, files: Files, folder: pathlib.Path) -> None:
@@ -205,7 +219,12 @@ class Mirror:
 
     def _upload_file(self, path: pathlib.Path, known: list[str]) -> list[str]:
         """If the last of the `known` chunks is still in its place, the file has only grown."""
-        with path.open("rb") as file:
+        file: BinaryIO = path.open("rb")
+        if path.suffix == ".toml":
+            with file:
+                text = public_config(file.read().decode())
+            file = io.BytesIO(text.encode())
+        with file:
             file.seek(max(0, len(known) - 1) * _CHUNK_BYTES)
             if known and _digest(file.read(_CHUNK_BYTES)) != known[-1]:
                 known = []

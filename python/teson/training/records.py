@@ -99,7 +99,7 @@ class Records:
     def _store(self, dataset: Any, name: str) -> str:
         kept = pathlib.Path(os.path.abspath(run_folder(self._config)), FOLDER, name)
         path = pathlib.Path(self._scratch, name) if self._scratch else kept
-        path.parent.mkdir(parents=True, exist_ok=True)
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
         unfinished = path.with_suffix(f".tmp-{os.getpid()}")
         try:
             with unfinished.open("w", encoding="utf-8", errors="backslashreplace") as file:

@@ -213,15 +213,13 @@ TEST_F(HostTest, the_wrong_secret_is_refused) {
   EXPECT_TRUE(contains(hosts.error().message, "0 of 1 hosts have joined"));
 }
 
-TEST_F(HostTest, agents_and_processes_talk_tls_where_the_owner_wants_it) {
+TEST_F(HostTest, agents_and_processes_talk_tls_whatever_the_address_says) {
   System encrypted;
   const auto at =
       encrypted.listen({.address = *net::Address::parse("tls:127.0.0.1:0"), .secret = secret});
   ASSERT_TRUE(at);
-  const auto plain = *net::Address::tcp(at->host(), at->port());
-  const Outsider without({"host", plain.to_string(), secret});
-  EXPECT_FALSE(encrypted.wait_hosts(1, in(300ms))) << "it does not encrypt";
-  const Outsider with({"host", at->to_string(), secret});
+  // With a secret, a `tcp:` address is encrypted too.
+  const Outsider agent({"host", net::Address::tcp(at->host(), at->port())->to_string(), secret});
   const auto hosts = encrypted.wait_hosts(1, in(20s));
   ASSERT_TRUE(hosts) << hosts.error().describe();
   auto mesh = hosts->spawn_procs({{"replica", 2}}, on_host());

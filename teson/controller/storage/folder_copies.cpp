@@ -234,7 +234,7 @@ Result<void> FolderCopies::send(Machine& machine,
                                 const std::function<Result<void>()>& approve_checkpoint) {
   HostFiles& far = *machine.files;
   const fs::path checkpoints = job::checkpoint_dir(config_);
-  for (const fs::path& folder : {paths_.logs(), paths_.faults(), checkpoints})
+  for (const fs::path& folder : {paths_.dir, paths_.logs(), paths_.faults(), checkpoints})
     if (!is_url(folder)) TESON_TRY_VOID(far.make_folder(folder));
   // A host that joins may have an earlier session's notes. Later calls may follow a rollback.
   TESON_TRY_VOID(far.remove(machine.is_ready ? paths_.witnesses() : paths_.session_notes()));

@@ -18,6 +18,7 @@
 #include "teson/controller/storage/resume.h"
 #include "teson/job/config_keys.h"
 #include "teson/job/parameter_groups.h"
+#include "teson/job/public_config.h"
 #include "teson/job/records.h"
 #include "teson/job/skipped_batches.h"
 
@@ -133,8 +134,8 @@ class Rewinder {
     TESON_TRY_VOID(write_file_atomic(paths_.dir / rewind_marker, std::to_string(step)));
     // A higher incarnation also outranks the abandoned checkpoints that other hosts still have.
     const std::uint64_t incarnation = entries.front().id.incarnation + incarnation_stride;
-    TESON_TRY_VOID(
-        checkpoint::fork_checkpoint(disk_, target.path, root_, incarnation, job::to_toml(config_)));
+    TESON_TRY_VOID(checkpoint::fork_checkpoint(disk_, target.path, root_, incarnation,
+                                               job::to_toml(job::public_config(config_))));
     checkpoint::Disk& storage = checkpoint::disk_of(root_, disk_);
     if (storage.traits().has_folders) TESON_TRY_VOID(make_folders(root_ / archive_));
     for (const checkpoint::Entry& entry : entries) {

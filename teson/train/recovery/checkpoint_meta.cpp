@@ -6,6 +6,7 @@
 
 #include "teson/base/hash.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/public_config.h"
 
 namespace teson::train {
 
@@ -13,7 +14,7 @@ checkpoint::Meta meta_of(const job::Config& config, const TrainingState& state) 
   checkpoint::Meta meta;
   meta.step = static_cast<std::uint64_t>(state.step);
   meta.chain_hash = fmt::format("{:016x}", state.chain);
-  meta.config_text = job::to_toml(config);
+  meta.config_text = job::to_toml(job::public_config(config));
   meta.plan_hash = fmt::format("{:016x}", job::plan_hash(config));
   meta.seed = config.train.seed;
   meta.counters = {{"tokens", state.tokens},

@@ -82,6 +82,7 @@ class Part:
         The snapshot is valid only while the paths in `needs` exist.
         """
         checksums = {}
+        snapshot.mkdir(0o700, parents=True, exist_ok=True)  # It may lie outside the run folder.
         while self._files:
             name, file = self._files.popitem()
             source = Path(f"/proc/self/fd/{file.fileno()}")

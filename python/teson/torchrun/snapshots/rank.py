@@ -131,7 +131,7 @@ class Snapshots:
             # The data loaders need shared memory too.
             room = files.free_memory() / 2
             place = files.MEMORY if 0 < order["node_bytes"] < room else Path(order["path"])
-            place.mkdir(parents=True, exist_ok=True)
+            place.mkdir(0o700, parents=True, exist_ok=True)
             prefix = files.staging_prefix(link.job.kept)
             staged = Path(tempfile.mkdtemp(prefix=prefix, dir=place))
             save(staged)

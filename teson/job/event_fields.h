@@ -35,6 +35,10 @@ enum class Topic : std::uint8_t {
   host_faulty,  ///< The host is handed in for repair. The console has already said why.
   waiting_for_host,
   resume_differs,
+  // These are the only reasons for which a job goes on after any other warning.
+  cost,               ///< The result is right, but takes more time or room.
+  not_checked,        ///< Nothing contradicts the result, but Tesón cannot confirm it.
+  as_under_torchrun,  ///< The script would do the same without Tesón.
 };
 
 /// The kind's label in Prometheus, with which a cause of this kind also begins.

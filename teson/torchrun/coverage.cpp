@@ -41,11 +41,13 @@ void Coverage::look(const Progress& progress, Duration elapsed, bool has_hooks) 
   } else if (told_ == Told::steps && elapsed > first_save_max &&
              job_.history.notes.snapshot.path.empty()) {
     told_ = Told::no_saves;
-    run_.journal.warning(fmt::format(
-        "no checkpoint was seen in {} minutes, so a failure may cost all steps. Save more often, "
-        "as with teson.should_save(), or name the script's checkpoints, as in "
-        "--resume='--load {{out/step_*}}'",
-        first_save_max.count()));
+    run_.journal.warning(
+        job::Topic::cost,
+        fmt::format("no checkpoint was seen in {} minutes, so a failure may cost all steps. Save "
+                    "more often, "
+                    "as with teson.should_save(), or name the script's checkpoints, as in "
+                    "--resume='--load {{out/step_*}}'",
+                    first_save_max.count()));
   }
 }
 
@@ -56,6 +58,7 @@ void Coverage::on_unseen_steps(bool has_hooks) {
     return;
   told_ = Told::no_steps;
   run_.journal.warning(
+      job::Topic::not_checked,
       fmt::format("no step was seen so far, so {}, and is not checked. {}",
                   what_a_restart_runs(job_.settings.resume),
                   has_hooks ? "Steps are seen once every rank updates the weights of a torch module"

@@ -18,7 +18,7 @@ constexpr Duration test_round_max = std::chrono::minutes(5);
 
 Diagnosis::Diagnosis(Parts& parts, const Nodes& nodes, const std::string& occasion, bool is_live)
     : parts_(parts), nodes_(nodes), is_live_(is_live), alone_(parts.groups.shards()) {
-  parts_.context.journal.warning(occasion + ", so the hosts are tested");
+  parts_.context.journal.warning(job::Topic::cost, occasion + ", so the hosts are tested");
   begin_round();
   for (int node = 0; node < std::ssize(alone_); ++node)
     awaited_.insert(node);
@@ -109,10 +109,12 @@ void Diagnosis::conclude() {
   }
   RunJournal& journal = parts_.context.journal;
   if (doubts > 0) {
-    journal.warning(fmt::format("the tests give no verdict on {} of {} hosts; on {}", doubts,
+    journal.warning(job::Topic::not_checked,
+                    fmt::format("the tests give no verdict on {} of {} hosts; on {}", doubts,
                                 alone_.size(), first_doubt));
   } else if (!culprit_ && dead_ports.empty()) {
-    journal.warning("all hosts pass their tests, so suspect the script, its data or its storage");
+    journal.warning(job::Topic::not_checked,
+                    "all hosts pass their tests, so suspect the script, its data or its storage");
   }
 }
 

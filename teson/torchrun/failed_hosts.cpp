@@ -17,8 +17,8 @@ void FailedHosts::on_survivors(std::set<std::string> hosts, int nodes) {
   RunJournal& journal = parts_.context.journal;
   const std::string finding = "a rank has survived SIGKILL, and may still hold its GPU";
   if (2 * std::ssize(with_survivors_) > nodes)
-    return journal.warning(
-        fmt::format("on {} of {} hosts, {}", with_survivors_.size(), nodes, finding));
+    return journal.warning(job::Topic::cost, fmt::format("on {} of {} hosts, {}",
+                                                         with_survivors_.size(), nodes, finding));
   for (const std::string& host : with_survivors_) {
     journal.evidence(host, std::nullopt, finding);
     parts_.cordon.add(host, Cordon::Reason::suspect);

@@ -127,11 +127,13 @@ bool Fallback::undo_unfinished_saves() {
   will_undo_ = true;
   const auto& saves = job_.history.saves;
   const bool is_named = !saves.empty() && !saves.back().is_complete;
-  job_.journal.warning(fmt::format(
-      "a failure may have interrupted the last save{}, so the next attempt gets the "
-      "files from before it. "
-      "Its own files move to kept/{}-undone in the run folder",
-      is_named ? fmt::format(", of '{}'", saves.back().name) : "", notes_.unfinished.back()));
+  job_.journal.warning(
+      job::Topic::cost,
+      fmt::format("a failure may have interrupted the last save{}, so the next attempt gets the "
+                  "files from before it. "
+                  "Its own files move to kept/{}-undone in the run folder",
+                  is_named ? fmt::format(", of '{}'", saves.back().name) : "",
+                  notes_.unfinished.back()));
   return true;
 }
 
@@ -139,6 +141,7 @@ bool Fallback::reject(const Choice& choice) {
   if (rejected_.size() >= rejected_checkpoints_max * choice.paths.size()) return false;
   rejected_.insert(rejected_.end(), choice.paths.begin(), choice.paths.end());
   job_.journal.warning(
+      job::Topic::cost,
       fmt::format("the script does not resume with '{}', so the next attempt {}", choice.paths[0],
                   choice.has_earlier ? "gets the checkpoint before it"
                                      : "starts without it; no complete checkpoint was seen"));
@@ -148,6 +151,7 @@ bool Fallback::reject(const Choice& choice) {
 void Fallback::put_back() {
   if (notes_.undone.empty()) return;
   job_.journal.warning(
+      job::Topic::cost,
       "the job has stopped before the earlier files had helped, so the files of the last save are "
       "put back");
   puts_back_ = true;
@@ -159,6 +163,7 @@ void Fallback::give_up(job::RunEnd& end) {
   if (notes_.undone.empty()) return;
   if (!refusal_.empty()) end.reason = refusal_;
   job_.journal.warning(
+      job::Topic::cost,
       "the earlier files did not help either, so the files of the last save are back in place");
   for (const std::string& label : std::exchange(notes_.undone, {}))
     restore_.push_back(label + "-undone");

@@ -12,6 +12,7 @@
 #include <nlohmann/json.hpp>
 #include <unistd.h>
 
+#include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 
 namespace teson::cluster::torchrun {
@@ -81,7 +82,9 @@ void GroupSupervisor::on_node_report(int node, NodeReport kind, JsonFields& mess
       return run_.journal.pass_on(message.text("text"),
                                   message.flag("error") ? STDERR_FILENO : STDOUT_FILENO);
     case NodeReport::notice:
-      return job_.warn_once(message.text("text"));
+      return job_.warn_once(
+          enum_value<job::Topic>(message.text("topic")).value_or(job::Topic::not_checked),
+          message.text("text"));
     case NodeReport::refused:
       return on_node_refusal(node, message.text("text"));
     case NodeReport::store_ended:
@@ -165,6 +168,7 @@ void GroupSupervisor::audit(int rank, JsonFields& message) {
     run_.journal.show("teson compares the groups' weights after each commit");
   if (difference)
     run_.journal.warning(
+        job::Topic::not_checked,
         fmt::format("{}. Training goes on, but the run fails if they still differ at its end. {}",
                     *difference, GroupAudit::remedy));
 }
@@ -218,10 +222,10 @@ void GroupSupervisor::on_node_refusal(int node, const std::string& text) {
 
 // Starting ranks would wait for the store until their timeout. Training ranks may never need it.
 void GroupSupervisor::on_store_failure(int status) {
-  job_.warn_once(fmt::format(
-      "the job's store has ended with status {}, and `teson logs` shows why. From the next start "
-      "on, rank 0 hosts the store",
-      status));
+  job_.warn_once(job::Topic::cost, fmt::format("the job's store has ended with status {}, and "
+                                               "`teson logs` shows why. From the next start "
+                                               "on, rank 0 hosts the store",
+                                               status));
   nodes_.give_up_store();
   if (attempt_.life.has_ranks() && progress().count() == 0 && !parts_.stops.is_stopping())
     end_with({.restart = "its store has failed"});
@@ -259,10 +263,12 @@ void GroupSupervisor::start_ranks(JsonFields& surveyed) {
   ++attempts_;
   if (size_ != run_.shards()) slowdown_ = {};
   if (const int before = std::exchange(size_, run_.shards()); before != size_)
-    run_.journal.warning(fmt::format(
-        "the job runs on {} instead of {} nodes, with a world size of {}. Unless the script "
-        "compensates, that changes the global batch",
-        size_, before, world_size));
+    run_.journal.warning(
+        job::Topic::as_under_torchrun,
+        fmt::format(
+            "the job runs on {} instead of {} nodes, with a world size of {}. Unless the script "
+            "compensates, that changes the global batch",
+            size_, before, world_size));
   Message start{{"world_size", world_size},
                 {"interface", run_.hosts.interface},
                 {"replica", replica_},
@@ -463,10 +469,12 @@ void GroupSupervisor::check_resume_at_end(bool has_finished) {
   if (has_finished || has_trained || has_started_anew || landing.kind <= Landing::Kind::unchecked)
     return check_resume();
   if (is_stop) {
-    run_.journal.warning(fmt::format(
-        "the stop has come before the end of the resume check, so the summary leaves out this "
-        "attempt's {} steps, and any files that it has replaced are put back. So far: {}",
-        progress().count(), landing.text));
+    run_.journal.warning(
+        job::Topic::not_checked,
+        fmt::format(
+            "the stop has come before the end of the resume check, so the summary leaves out this "
+            "attempt's {} steps, and any files that it has replaced are put back. So far: {}",
+            progress().count(), landing.text));
   } else {
     run_.journal.show(fmt::format(
         "the summary leaves out this attempt's {} steps, since its resume check had not ended",
@@ -552,7 +560,8 @@ void GroupSupervisor::on_failure() {
   if (!job_.completed.empty() && progress().count() > 0)
     return give_up("another group has finished");
   if (is_disk_full(first) && !std::exchange(saves_in_place_, true))
-    run_.journal.warning("a disk is full, so from now on, saves keep no earlier files");
+    run_.journal.warning(job::Topic::cost,
+                         "a disk is full, so from now on, saves keep no earlier files");
   if (is_disk_full(first)) snapshots().give_up("a disk is full");
   const Resumption::Excuse excuse = resumption_.on_failure(first, log_.has_restarts_left());
   if (excuse == Resumption::Excuse::checkpoint) conclude({.failure = first, .falls_back = true});

@@ -46,7 +46,8 @@ void HangWatch::on_resting(int node, bool is_resting) {
 
 void HangWatch::warn(const std::string& text) {
   const bool has_peers = job_.parts.groups.size() > 1;
-  job_.progress.journal.warning(has_peers ? fmt::format("replica {}: {}", replica_, text) : text);
+  job_.progress.journal.warning(job::Topic::cost,
+                                has_peers ? fmt::format("replica {}: {}", replica_, text) : text);
 }
 
 std::optional<HangWatch::Hang> HangWatch::poll(const Status& status) {

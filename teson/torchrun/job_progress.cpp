@@ -60,7 +60,8 @@ void JobProgress::record(const nlohmann::ordered_json& line, bool is_durable) {
   auto written = file.write_line(dump_json(line));
   if (written && is_durable) written = file.sync(sync_patience);
   if (!written && !std::exchange(has_failed_to_record, true))
-    journal.warning("a later session may not recognize its checkpoint: " + written.error().message);
+    journal.warning(job::Topic::not_checked,
+                    "a later session may not recognize its checkpoint: " + written.error().message);
 }
 
 void JobProgress::record_notes(bool is_durable) {
@@ -75,7 +76,8 @@ void JobProgress::begin_new_run(const RunContext& run, const std::string& label,
   if (reopened) {
     file = std::move(*reopened);
   } else {
-    journal.warning("the records of two runs are mixed: " + reopened.error().message);
+    journal.warning(job::Topic::not_checked,
+                    "the records of two runs are mixed: " + reopened.error().message);
   }
   repetition.reset();
   history = {.notes = {.began_ns = began_ns, .earlier_run = label}};

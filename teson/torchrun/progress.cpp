@@ -193,9 +193,10 @@ void Progress::commit(Step step) {
       on_input(name, digest);
     job_.stepping.insert(replica_);
     if (!steps.empty() && print.layout != steps.back().layout && repeated_.empty())
-      run_.journal.warning(fmt::format(
-          "the parameters or the world size, now {}, have changed, and perhaps the global batch",
-          world_size_));
+      run_.journal.warning(job::Topic::as_under_torchrun,
+                           fmt::format("the parameters or the world size, now {}, have changed, "
+                                       "and perhaps the global batch",
+                                       world_size_));
   }
   if (job_.own_error && must_be_sound_) check_cure(print);
   if (!repeated_.empty()) compare(print);
@@ -222,7 +223,8 @@ void Progress::report(const Step& step, Instant began) {
       has_scaler && print.after.weights != 0 && print.before.weights == print.after.weights;
   steps_without_change_ = is_skipped ? steps_without_change_ + 1 : 0;
   if (steps_without_change_ == skipped_steps_max)
-    run_.journal.warning(fmt::format("step {}: the gradient scaler has skipped {} steps in a row",
+    run_.journal.warning(job::Topic::as_under_torchrun,
+                         fmt::format("step {}: the gradient scaler has skipped {} steps in a row",
                                      print.step, skipped_steps_max));
   // The norm is not known, and a step that lacks the loss too counts as diverged.
   const double loss = print.has_diverged ? std::nan("") : print.loss / step.scale;
@@ -250,9 +252,11 @@ void Progress::announce(const Landing& landing, const Step& first) {
   run_.journal.resumed(landing.step, fmt::format("{}; the restart cost {}", landing.text, cost),
                        first.restart);
   if (landing.is_rounded)
-    run_.journal.warning("saving or loading rounds the state, so each restart changes the result");
+    run_.journal.warning(job::Topic::as_under_torchrun,
+                         "saving or loading rounds the state, so each restart changes the result");
   if (landing.kind < Landing::Kind::doubtful && repeated_.empty() && !job_.settings.uses_torchft)
     run_.journal.warning(
+        job::Topic::not_checked,
         "data, learning rate and random numbers are not checked, since there is no repeated step "
         "to compare");
 }
@@ -271,6 +275,7 @@ void Progress::compare(const Fingerprint& again) {
   if (!repeated_.empty() || !fault_.empty()) return;
   if (again.inputs == 0) {
     run_.journal.warning(
+        job::Topic::not_checked,
         "data and random numbers are not checked, since no call of the model was seen");
   } else if (differences_.empty()) {
     const bool is_partial = std::cmp_less(again.step - first_->step + 1, History::steps_compared);

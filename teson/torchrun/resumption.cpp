@@ -129,9 +129,10 @@ void Resumption::accept(const Landing& landing) {
                                    {"resumed_step", landing.step},
                                    {"base", progress_->step() - progress_->count()}});
   if (!is_right)
-    run_.journal.warning(fmt::format(
-        "this restart may have lost work, so any earlier files that it replaces are kept in '{}'",
-        (run_.paths.dir / "kept" / label_).string()));
+    run_.journal.warning(job::Topic::not_checked,
+                         fmt::format("this restart may have lost work, so any earlier files that "
+                                     "it replaces are kept in '{}'",
+                                     (run_.paths.dir / "kept" / label_).string()));
 }
 
 Sequel Resumption::on_end_without_steps(bool has_failed) {
@@ -195,10 +196,11 @@ void Resumption::begin_new_run(const std::string& reason) {
   snapshots_.drop();
   fallback_.on_new_run();
   job_.begin_new_run(run_, label_, began_ns_);
-  run_.journal.warning(fmt::format(
-      "this is a new run, since {}. As under torchrun, it may overwrite the earlier run's files. "
-      "To continue that run instead, stop now and give --same-run",
-      reason));
+  run_.journal.warning(job::Topic::as_under_torchrun,
+                       fmt::format("this is a new run, since {}. As under torchrun, it may "
+                                   "overwrite the earlier run's files. "
+                                   "To continue that run instead, stop now and give --same-run",
+                                   reason));
   progress_->accept({});
   nodes_.tell_all(Order::verdict, {{"verdict", "new_run"}});
 }

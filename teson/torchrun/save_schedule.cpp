@@ -21,7 +21,8 @@ std::size_t SaveSchedule::saves() const {
 
 void SaveSchedule::request() {
   if (!can_save())
-    return job_.warn_once("this script cannot be asked to save, so its own checkpoints count");
+    return job_.warn_once(job::Topic::cost,
+                          "this script cannot be asked to save, so its own checkpoints count");
   // Unlike a framework, a script may not wait for one asynchronous save before it begins the next.
   if (is_for_script() && resumption_.progress().saves().is_writing()) return;
   requests_.request(nodes_, saves());
@@ -38,7 +39,7 @@ void SaveSchedule::request_if_due(bool is_allowed) {
   const JobProgress& job = job_.progress;
   const std::string warning = requests_.check_script(progress().world_size(), saves(),
                                                      resumption_.progress().saves().is_writing());
-  if (!warning.empty()) return job_.warn_once(warning);
+  if (!warning.empty()) return job_.warn_once(job::Topic::cost, warning);
   const bool is_due = to_seconds(requests_.unsaved_time()) >=
                       snapshots.interval_seconds(job.save_stall_seconds, job.save_write_seconds);
   // The save might replace the last checkpoint that has a finite loss.

@@ -121,10 +121,11 @@ void OpenSaves::on_complete(std::int64_t count, std::int64_t steps, const Open& 
   if (std::exchange(newest_complete_, count) < count) release(std::exchange(lingering_, {}));
   if (job_.has_diverged && !std::exchange(has_kept_finite_state_, true)) {
     release(open.labels, /*discards=*/false);
-    job_.journal.warning(fmt::format(
-        "the script has saved while its loss is not finite. Any files that this has replaced are "
-        "in kept/{} of the run folder",
-        *open.labels.begin()));
+    job_.journal.warning(job::Topic::as_under_torchrun,
+                         fmt::format("the script has saved while its loss is not finite. Any files "
+                                     "that this has replaced are "
+                                     "in kept/{} of the run folder",
+                                     *open.labels.begin()));
   } else if (open.is_in_background || exit == Exit::at_signal) {
     lingering_.insert(open.labels.begin(), open.labels.end());
   } else {

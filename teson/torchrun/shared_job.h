@@ -25,8 +25,8 @@ struct SharedJob {
   Coverage coverage{parts.context, progress};
   GroupAudit audit{};
 
-  void warn_once(const std::string& text) {
-    if (said.insert(text).second) progress.journal.warning(text);
+  void warn_once(job::Topic topic, const std::string& text) {
+    if (said.insert(text).second) progress.journal.warning(topic, text);
   }
 };
 

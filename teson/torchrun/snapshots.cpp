@@ -162,7 +162,8 @@ nlohmann::ordered_json Snapshots::on_step(Progress& progress, const std::string&
 void Snapshots::complete(const Request& request) {
   const Snapshot& snapshot = request.snapshot;
   if (!request.error.empty()) {
-    run_.journal.warning("a snapshot was not stored; training goes on: " + request.error);
+    run_.journal.warning(job::Topic::cost,
+                         "a snapshot was not stored; training goes on: " + request.error);
     count_failure(request.error);
   }
   if (is_disk_full({.traceback = request.error})) give_up("a disk is full");
@@ -267,6 +268,7 @@ void Snapshots::give_up(const std::string& why) {
 void Snapshots::give_way(const std::string& why) {
   if (notes_.snapshot.path.empty()) return;
   run_.journal.warning(
+      job::Topic::cost,
       fmt::format("the snapshot of step {} is dropped, so the job falls back to the script's own "
                   "checkpoint: {}",
                   notes_.snapshot.step, why));

@@ -158,9 +158,10 @@ void JobSupervisor::end_if_complete() {
     step = std::max(step, groups_[replica].step());
   if (job_.completed.size() < groups_.size()) {
     if (step == 0 || std::ranges::any_of(groups_, &GroupSupervisor::has_joined)) return;
-    run_.journal.warning(fmt::format(
-        "only {} of {} groups took part in the end; what only another one would write is missing",
-        job_.completed.size(), groups_.size()));
+    run_.journal.warning(job::Topic::not_checked,
+                         fmt::format("only {} of {} groups took part in the end; what only another "
+                                     "one would write is missing",
+                                     job_.completed.size(), groups_.size()));
   }
   // A repeated command that finds nothing left to train has the earlier session's result.
   std::string& difference = job_.progress.history.notes.group_difference;

@@ -19,6 +19,7 @@ from teson.common.file_events import muted
 from teson.torchrun import messages, patches, writers
 from teson.torchrun.checkpoints import usable_checkpoints
 from teson.torchrun.link import Claim, Link
+from teson.torchrun.messages import Topic
 from teson.torchrun.repetition import Work, is_left_alone, is_other_work
 from teson.torchrun.saves import Saves
 from teson.torchrun.sigterm import defer_sigterm
@@ -165,7 +166,8 @@ def _adapt_megatron(saves: Saves, module: Any) -> None:
     """
     if not hasattr(module, "checkpoint_and_decide_exit"):  # This is older than Megatron Core 0.10.
         saves.link.warn(
-            "this Megatron-LM has no checkpoint_and_decide_exit, so it cannot save on request"
+            Topic.COST,
+            "this Megatron-LM has no checkpoint_and_decide_exit, so it cannot save on request",
         )
         return
     link = saves.link

@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import enum
 import faulthandler
+import functools
 import json
 import os
 import signal
@@ -25,7 +26,7 @@ from teson.common.file_events import muted
 from teson.program import LIBRARY
 from teson.torchrun import collectives, messages, patches
 from teson.torchrun.channel import STACK_SIGNAL, Channel, pid_of_peer
-from teson.torchrun.messages import Stuck, Verdict
+from teson.torchrun.messages import Stuck, Topic, Verdict
 
 # A poll reaches the ranks at slightly different times, so only steady counts are compared.
 _STEADY_SECONDS = 0.02
@@ -54,7 +55,7 @@ class Link:
         self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
         self.awaits_data: Callable[[], bool] = lambda: False
         self.on_boundary: Callable[[], object] = lambda: None
-        self.gpu_queue = collectives.GpuQueue(self.warn)
+        self.gpu_queue = collectives.GpuQueue(functools.partial(self.warn, Topic.NOT_CHECKED))
         self._node = node
         self._failed_hooks: set[str] = set()
         self._connect()
@@ -97,9 +98,9 @@ class Link:
         if not self.is_detached:
             self._channel.send(message)
 
-    def warn(self, text: str) -> None:
+    def warn(self, topic: Topic, text: str) -> None:
         """Shows a warning on the console. The controller drops repeated texts."""
-        self.send(messages.Notice(text=text))
+        self.send(messages.Notice(topic, text))
 
     def stop_job(self, text: str) -> None:
         """Ends the run with this cause and remedy. The calling thread waits here to be killed."""
@@ -115,7 +116,9 @@ class Link:
             return function(*arguments)
         except Exception as error:
             if function.__name__ not in self._failed_hooks:
-                self.warn(f"not checked in full: {function.__name__} raised {error!r}")
+                self.warn(
+                    Topic.NOT_CHECKED, f"not checked in full: {function.__name__} raised {error!r}"
+                )
             self._failed_hooks.add(function.__name__)
             return None
 
@@ -180,7 +183,7 @@ class Link:
 
     def _warn_of_blind_spots(self) -> None:
         for text in (*losses(optional_groups(patches)), *collectives.blind_spots()):
-            self.warn(text)
+            self.warn(Topic.NOT_CHECKED, text)
 
     def _on_exit(self) -> None:
         if not hasattr(sys, "last_value"):  # Python sets last_value after an uncaught exception.

@@ -21,6 +21,14 @@ class Verdict(str, enum.Enum):
     NEW_RUN = "new_run"  # The repeated command is other work, so there was nothing to resume.
 
 
+class Topic(str, enum.Enum):
+    """Why the job may go on after a warning, as job::Topic. Anything else has to stop the job."""
+
+    COST = "cost"
+    NOT_CHECKED = "not_checked"
+    AS_UNDER_TORCHRUN = "as_under_torchrun"
+
+
 class Stuck(enum.IntEnum):
     """Where a rank stands still, if it does. This mirrors Collectives::Stuck in stalls.h."""
 
@@ -139,6 +147,7 @@ class Output(NodeReport):
 
 @dataclass
 class Notice(NodeReport):
+    topic: Topic
     text: str
 
 

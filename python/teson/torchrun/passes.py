@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Callable
 from teson.common.dependency import Original
 from teson.torchrun import deadlock, messages, patches, sampling
 from teson.torchrun.link import Link
-from teson.torchrun.messages import Stuck
+from teson.torchrun.messages import Stuck, Topic
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -261,8 +261,9 @@ class Passes:
         self._passes_since_update += 1
         if self._passes_since_update == _SKIPPED_STEPS_MAX * self._passes_per_update:
             self._link.warn(
+                Topic.AS_UNDER_TORCHRUN,
                 f"the backward passes of {_SKIPPED_STEPS_MAX} steps led to no update. If a "
-                "gradient scaler keeps skipping them, the loss or the gradient is not finite"
+                "gradient scaler keeps skipping them, the loss or the gradient is not finite",
             )
 
     def _random_state(self) -> int:

@@ -16,9 +16,9 @@ from typing import Any, Callable
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport
 from teson.torchrun import collectives, frameworks, messages, patches, writers
-from teson.torchrun.files.appends import Appends
 from teson.torchrun.channel import NODE_VARIABLE
 from teson.torchrun.exceptions import classify
+from teson.torchrun.files.appends import Appends
 from teson.torchrun.groups import adapter as torchft_adapter
 from teson.torchrun.groups.steps import GroupSteps
 from teson.torchrun.hf import trainer as hf_trainer

@@ -27,9 +27,9 @@ from teson.common.file_events import Change, FileEvent
 from teson.common.kept_files import files_in
 from teson.torchrun import messages, sampling
 from teson.torchrun.checkpoints import unmatched_patterns
-from teson.torchrun.link import Link
-from teson.torchrun.messages import Verdict
 from teson.torchrun.files.protection import Protection, is_binary, is_open
+from teson.torchrun.link import Link
+from teson.torchrun.messages import Topic, Verdict
 from teson.torchrun.snapshots.rank import Snapshots
 from teson.torchrun.steps import Steps
 
@@ -303,7 +303,9 @@ class Saves:
                 for pattern in unmatched_patterns(
                     self.link.job.options["resume"], self.link.job.folder
                 ):
-                    self.link.warn(f"the script has saved, but nothing matches {{{pattern}}} yet")
+                    self.link.warn(
+                        Topic.COST, f"the script has saved, but nothing matches {{{pattern}}} yet"
+                    )
             # Small files that are written at every step are logs.
             families = set() if ended.is_checkpoint else set(map(_family_of, ended.paths))
             self._logs |= families & self._last_families

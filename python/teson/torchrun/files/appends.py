@@ -2,9 +2,9 @@
 
 A script that opens `results.csv` for appending within its loop would otherwise add those lines
 twice. So each rank keeps a *journal* for each such file, of the bytes that it has appended after
-each step. Once a restart appends to the file and its resumed step is known, the bytes of the later
-steps move from the file to the journal's folder. A log that the script holds open is left alone, and so is a
-file that the restart has itself read or changed.
+each step. Once a restart appends to the file and its resumed step is known, the bytes of the
+later steps move from the file to the journal's folder. A log that the script holds open is left
+alone, and so is a file that the restart has itself read or changed.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from teson.common import file_events
 from teson.common.file_events import FileEvent
 from teson.torchrun import messages
-from teson.torchrun.messages import Verdict
 from teson.torchrun.files.protection import is_open
+from teson.torchrun.messages import Topic, Verdict
 
 if TYPE_CHECKING:
     from teson.torchrun.saves import Saves
@@ -170,7 +170,10 @@ class Appends:
         text += ", since another process has written there too"
         if not job.resumed_step and not has_other_ranks and job.options["resume-check"] == "stop":
             self._link.stop_job(f"{text}. Remove this run's lines, and give --start-anew")
-        self._link.warn(f"{text}. As under torchrun, the repeated steps' lines are there twice")
+        self._link.warn(
+            Topic.AS_UNDER_TORCHRUN,
+            f"{text}. As under torchrun, the repeated steps' lines are there twice",
+        )
         return None
 
 

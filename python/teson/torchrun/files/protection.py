@@ -21,9 +21,9 @@ from typing import Any, Callable
 from teson.common.file_events import Change, FileEvent, holds_data, is_muted
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
-from teson.torchrun.link import Link
-from teson.torchrun.messages import Verdict
 from teson.torchrun.files.mounts import mount_of
+from teson.torchrun.link import Link
+from teson.torchrun.messages import Topic, Verdict
 from teson.torchrun.snapshots.files import remove
 
 # A rank that saves no weights may still save its random state, or its position in the data. So this
@@ -227,8 +227,9 @@ class Protection:
         for label in filter(None, labels):
             KeptFiles(self._folder / label).discard()
         self._link.warn(
+            Topic.AS_UNDER_TORCHRUN,
             f"the disk of '{mount_of(folder).folder}' has no room for a second checkpoint, so the "
-            "script saves in place. A failure during a save can then destroy it"
+            "script saves in place. A failure during a save can then destroy it",
         )
 
     @contextlib.contextmanager
@@ -238,7 +239,10 @@ class Protection:
         except FileNotFoundError:  # Another rank was first, or the save has just been completed.
             pass
         except OSError as error:
-            self._link.warn(f"replaced files cannot be kept: {error.strerror or 'no hard links'}")
+            self._link.warn(
+                Topic.AS_UNDER_TORCHRUN,
+                f"replaced files cannot be kept: {error.strerror or 'no hard links'}",
+            )
 
     def _is_after_failure(self) -> bool:
         is_unsure = self._link.verdict in (Verdict.PENDING, Verdict.DOUBTFUL)
@@ -358,8 +362,9 @@ class Protection:
     def _warn_of_unloaded(self, is_kept: bool) -> None:
         fate = f"kept in '{self._unloaded.folder}'" if is_kept else "lost"
         self._link.warn(
+            Topic.NOT_CHECKED,
             "this restart overwrites weights that it has not loaded. If those are the best model "
-            f"so far, the script must restore its best score too. The earlier files are {fate}"
+            f"so far, the script must restore its best score too. The earlier files are {fate}",
         )
 
     def _can_keep_for_good(self, file: Path, status: os.stat_result) -> bool:
@@ -400,7 +405,10 @@ class Protection:
         may_keep = self._can_keep_for_good(file, status)
         text = "this run replaces files that it neither wrote nor resumed from"
         place = self._folder / self._foreign_label()
-        self._link.warn(f"{text}. They are kept in '{place}'" if may_keep else f"{text}, for good")
+        self._link.warn(
+            Topic.AS_UNDER_TORCHRUN,
+            f"{text}. They are kept in '{place}'" if may_keep else f"{text}, for good",
+        )
         return [self._foreign_label()] if may_keep else []
 
     def _warn_of_overwriting(self, file: Path) -> None:
@@ -409,6 +417,7 @@ class Protection:
         if not self._is_near(file):
             remedy += ", or put --run-dir on that file system"
         self._link.warn(
+            Topic.AS_UNDER_TORCHRUN,
             f"the script overwrites its checkpoint on '{mount.folder}', where the old one cannot "
-            f"be kept. To survive a failure during a save, {remedy}"
+            f"be kept. To survive a failure during a save, {remedy}",
         )

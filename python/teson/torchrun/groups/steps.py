@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from teson.torchrun import messages, sampling
 from teson.torchrun.link import Claim, Link
+from teson.torchrun.messages import Topic
 from teson.torchrun.steps import Steps
 
 if TYPE_CHECKING:
@@ -62,8 +63,9 @@ class GroupSteps(Steps):
         if self._aborts == _ABORTS_BEFORE_WARNING and error:  # Other ranks may have the error.
             cause = str(error).partition("\n")[0]
             self._link.warn(
+                Topic.COST,
                 f"torchft has aborted {self._aborts} steps in a row, and keeps trying. Check that "
-                f"the groups can reach each other. The last error: {cause}"
+                f"the groups can reach each other. The last error: {cause}",
             )
 
     def on_commit(self, commit: Commit) -> None:
@@ -115,8 +117,9 @@ class GroupSteps(Steps):
     def _send_loaded_state(self) -> None:
         if not self._digest_weights():
             self._link.warn(
+                Topic.NOT_CHECKED,
                 "the groups' weights are not compared, and their resumes are not checked, since "
-                "no optimizer of torch.optim has parameters that can be sampled"
+                "no optimizer of torch.optim has parameters that can be sampled",
             )
         for sample in self._loaded or self._full_samples():
             self._link.send(sample)

@@ -18,7 +18,7 @@ from teson.torchrun import sampling
 from teson.torchrun.checkpoints import usable_checkpoints
 from teson.torchrun.frameworks import choose
 from teson.torchrun.link import Link
-from teson.torchrun.messages import Verdict
+from teson.torchrun.messages import Topic, Verdict
 from teson.torchrun.repetition import Work, is_left_alone, is_other_work
 from teson.torchrun.saves import Saves
 
@@ -140,19 +140,24 @@ def _adopt(saves: Saves, foreign: dict[str, State], arguments: TrainingArguments
         or _is_of_another_run(paths[0], Path(link.job.kept).parent)
     )
     if is_unwanted or not _is_unfinished_twin(foreign, arguments):
-        link.warn(f"the Trainer does not resume from '{paths[0]}', which another run saved")
+        link.warn(
+            Topic.AS_UNDER_TORCHRUN,
+            f"the Trainer does not resume from '{paths[0]}', which another run saved",
+        )
         return []
     run = Path(link.job.kept).parent
     output = Path(paths[0]).parent
     if link.job.options["same-run"] != "1" and not _was_set_aside_unfinished(output, run):
         link.warn(
+            Topic.AS_UNDER_TORCHRUN,
             f"the Trainer starts over, as under torchrun, although '{paths[0]}' has the same "
-            "training arguments. To resume from that checkpoint, stop now and give --same-run"
+            "training arguments. To resume from that checkpoint, stop now and give --same-run",
         )
         return []
     link.warn(
+        Topic.NOT_CHECKED,
         f"the Trainer resumes from '{paths[0]}', which has the same training arguments. That is "
-        "not checked, since --run-dir has no record of it. To start over, give --start-anew"
+        "not checked, since --run-dir has no record of it. To start over, give --start-anew",
     )
     return paths[:1]
 

@@ -11,6 +11,7 @@ from teson.common.dependency import Original
 from teson.torchrun import messages, patches
 from teson.torchrun.frameworks import begin_stage, offer_saves, withdraw_saves
 from teson.torchrun.hf.checkpoints import Choice, choose_checkpoint
+from teson.torchrun.messages import Topic
 from teson.torchrun.saves import Saves
 from teson.torchrun.snapshots import trainer as trainer_snapshots
 
@@ -81,8 +82,9 @@ def adapt(saves: Saves, _: object) -> None:
             is_stream = isinstance(self._trainer.train_dataset, IterableDataset)
             if is_stream and not (control.should_training_stop or args.ignore_data_skip):
                 link.warn(
+                    Topic.COST,
                     "to find its place, the Trainer reads its streamed dataset from the start, so "
-                    "restarts take longer as the run goes on. A dataset with an index avoids that"
+                    "restarts take longer as the run goes on. A dataset with an index avoids that",
                 )
 
         def on_step_end(

@@ -21,6 +21,7 @@ from teson.torchrun import messages
 from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import NO_PATTERN
 from teson.torchrun.files import appends
+from teson.torchrun.messages import Topic
 from teson.torchrun.node.activity import Rest
 from teson.torchrun.node.checker import Checker
 from teson.torchrun.node.contract import local_world_size
@@ -222,7 +223,7 @@ class Node:
             if path != NO_PATTERN and not os.path.exists(path):
                 text = f"--resume names '{path}', which only some nodes find. "
                 text += "Keep checkpoints where all nodes see them"
-                self._controller.send(messages.Notice(text))
+                self._controller.send(messages.Notice(Topic.NOT_CHECKED, text))
         if job.node == 0:
             size = self._describe_size()
             run_folder = os.path.dirname(job.logs)

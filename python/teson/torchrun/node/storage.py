@@ -10,6 +10,7 @@ from teson.common.kept_files import KeptFiles
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import resume_arguments
+from teson.torchrun.messages import Topic
 from teson.torchrun.snapshots import files as snapshot_files
 
 _PATIENCE_SECONDS = 5
@@ -37,7 +38,7 @@ class Storage:
             self.thread.submit(lambda: snapshot_files.remove(self._kept.glob(".staged-*")))
         resume = resume_arguments(options["resume"], past, copies=self._kept.with_name("resume"))
         if resume.warning:
-            self._controller.send(messages.Notice(resume.warning))
+            self._controller.send(messages.Notice(Topic.COST, resume.warning))
         names = [save["name"] for save in past["saves"] if past["is_repeated"]]
         has_any = any("://" in name or os.path.exists(name) for name in names)
         for label in past["unfinished"]:  # The script may have deleted the saves, and not the user.

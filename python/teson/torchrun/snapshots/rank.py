@@ -15,7 +15,7 @@ from typing import Any, Callable
 from teson.common.file_events import is_muted, muted
 from teson.torchrun import messages, sampling
 from teson.torchrun.link import Claim, Link
-from teson.torchrun.messages import Verdict
+from teson.torchrun.messages import Topic, Verdict
 from teson.torchrun.snapshots import files
 from teson.torchrun.steps import Steps
 
@@ -148,7 +148,9 @@ class Snapshots:
         if not order["node_bytes"] and part.size < room:
             report.next_stall = min(stall, part.size / _MEMORY_BYTES_PER_SECOND)
         elif place != files.MEMORY and part.size:
-            link.warn(f"snapshots stall training for longer, since {files.MEMORY} lacks room")
+            link.warn(
+                Topic.COST, f"snapshots stall training for longer, since {files.MEMORY} lacks room"
+            )
         threading.Thread(target=self._store, args=(part, order, report, began), daemon=True).start()
 
     @muted()

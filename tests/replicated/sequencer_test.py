@@ -19,7 +19,7 @@ from teson.common.encoding import codec
 from teson.replicated import pruning
 from teson.replicated import sequencer as sequencing
 from teson.replicated.job_client import Checkpoint, checkpoints_in
-from teson.replicated.journal import Journal
+from teson.replicated.journal import Journal, Kind
 from teson.replicated.link import NO_CALL, Link, Listener, Request
 from teson.replicated.metrics import MetricsLog
 from teson.replicated.pruning import Pruner
@@ -93,7 +93,12 @@ class World:
     def poll(self, leader_dies=False):
         key, answer = self.answer or (None, b"")
         receipt = codec.encode({"metrics": [(self.step, {"calls": len(self.calls)})]})
-        order = self.front.exchange(Request(self.number, self.step, True, key, receipt), answer)
+        is_new = key and key >= self.journal.first and not self.journal.has(Kind.OUTCOME, key)
+        order = self.front.exchange(
+            Request(self.number, self.step, True, key, receipt, receipt), answer
+        )
+        if is_new:
+            assert self.journal.read(Kind.OUTCOME, key) == receipt, "an answer has no outcome"
         if leader_dies:  # The next leader repeats the request.
             return
         self.answer = None
@@ -136,7 +141,14 @@ BUGS = {
     ),
     "hold_is_ignored": (Sequencer, "_next_key", ", *self._holds", "", "has passed a named"),
     "stale_named_checkpoint": (Pruner, "checkpoint_before", "== number", "!= 0", "is off"),
-    "answer_without_outcome": (Sequencer, "_take", "if is_kept and", "if False and", ""),
+    "lost_metrics": (Sequencer, "_take", "request.last_metrics", 'b""', "not logged once"),
+    "answer_without_outcome": (
+        Sequencer,
+        "_take",
+        "if is_kept and",
+        "if False and",
+        "has no outcome",
+    ),
 }
 
 
@@ -148,7 +160,7 @@ def test_the_simulation_finds_a_planted_bug(tmp_path, monkeypatch, name):
     made = {}
     exec(source.replace(right, planted), vars(inspect.getmodule(cls)), made)
     monkeypatch.setattr(cls, method, made[method])
-    with pytest.raises(AssertionError, match=symptom or None):
+    with pytest.raises(AssertionError, match=symptom):
         for seed in range(8):
             simulate(tmp_path / str(seed), seed)
 
@@ -204,8 +216,7 @@ def simulate(tmp_path, seed):
             assert (call in calls) == ("has taken effect" in str(answer.exception()))
     lines = map(json.loads, (tmp_path / "logged/metrics.jsonl").read_text().splitlines())
     logged = [line["metrics"]["calls"] for line in lines if "read" not in line]
-    returned = {calls.index(call) + 1 for call, each in answered.items() if not each.exception()}
-    assert logged == sorted(set(logged)) and returned <= set(logged)
+    assert logged == list(range(1, len(calls) + 1)), "a call is not logged once"
 
 
 def test_no_call_of_an_earlier_program_runs_without_an_answer(tmp_path):

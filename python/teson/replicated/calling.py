@@ -72,6 +72,8 @@ class Callee:
                 result = worker.run_read(name, function, ends)
         if earlier:
             self._compare(f"call {order.key} ({name})", result, earlier, order.key)
+        if order.key > 0:
+            worker.note = receipts.encode_metrics(logged if result.outcome else [])
         receipt = None
         if result.outcome:
             receipt = Receipt(result.outcome, (*result.digest,), (*self._arguments,), logged)

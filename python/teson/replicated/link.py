@@ -48,6 +48,7 @@ class Request(NamedTuple):
     takes_call: bool
     answered: int | None  # the key of the call whose answer follows
     outcome: bytes  # of that call
+    last_metrics: bytes = b""  # of the call before `number`, which may come from a checkpoint
 
 
 class Order(NamedTuple):

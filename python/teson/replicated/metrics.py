@@ -1,7 +1,8 @@
 """Logs an actor's own numbers, such as rewards (docs/formats/run_folder.md).
 
 A call's numbers travel in its receipt. The front writes them once that receipt is in the journal,
-and a replay adds no receipt, so each number appears once.
+and a replay adds no receipt, so each number appears once. A job may finish a call and save after
+its program has died, so a checkpoint has the last call's numbers too.
 """
 
 from __future__ import annotations

@@ -34,5 +34,10 @@ def decode(data: bytes | memoryview) -> Receipt | None:
     return Receipt(**found | {"outcome": codec.decode(memoryview(found["outcome"]))})
 
 
+def encode_metrics(logged: list[Logged]) -> bytes:
+    """Returns what `metrics_in` reads."""
+    return codec.encode({"metrics": logged}) if logged else b""
+
+
 def metrics_in(data: bytes) -> list[Logged]:
     return codec.decode(memoryview(data))["metrics"] if data.startswith(_DICT) else []

@@ -150,6 +150,7 @@ class Sequencer:
         # A checkpoint can have a call whose answer never arrived.
         last = request.number - 1
         if last >= journal.first and not journal.has(Kind.OUTCOME, last):
+            self._log(last, request.last_metrics, is_read=False)  # A crash here repeats this.
             journal.add_outcome(last, _UNKNOWN)
             self._finish(last, RuntimeError("the call has taken effect, but its answer was lost"))
         self._needed = request.number

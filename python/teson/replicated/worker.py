@@ -138,6 +138,7 @@ class CallLoop:
                 takes_call=takes_call,
                 answered=answer.key if answer else None,
                 outcome=answer.receipt.encode() if answer and answer.receipt else b"",
+                last_metrics=self._worker.note,
             )
             began = time.monotonic()
             reply = self._front.exchange(request, answer)

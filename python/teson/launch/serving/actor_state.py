@@ -44,6 +44,7 @@ class ActorState(UncomparedState):
     def __init__(self, instance: object, runner: StepRunner) -> None:
         self.instance = instance
         self.next_call = 1
+        self.note = b""
         self.round_counts: dict[int, int] = {}  # of the journaled calls, by kind
         self._reads: tuple[int, dict[int, int]] = 0, {}  # a step, and its reads' counts by digest
         self._workers = runner.workers
@@ -131,6 +132,7 @@ class ActorState(UncomparedState):
     def state_dict(self) -> StateDict:
         return {
             "next_call": self.next_call,
+            "note": self.note,
             "round_counts": self.round_counts,
             "reads": self._reads,
             "updates": self.updates.save(),
@@ -146,6 +148,7 @@ class ActorState(UncomparedState):
 
     def load_state_dict(self, state: StateDict) -> None:
         self.next_call = state["next_call"]
+        self.note = state.get("note", b"")
         self.round_counts = state["round_counts"]
         self._reads = state["reads"]
         if "graph" not in state:

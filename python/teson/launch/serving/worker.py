@@ -83,6 +83,15 @@ class ServingWorker:
         return self._state.next_call
 
     @property
+    def note(self) -> bytes:
+        """Data about the last journaled call, which checkpoints keep with the state."""
+        return self._state.note
+
+    @note.setter
+    def note(self, data: bytes) -> None:
+        self._state.note = data
+
+    @property
     def steps(self) -> int:
         """The committed steps, with the empty ones."""
         return self._workers.step + self._workers.empty_steps

@@ -357,7 +357,8 @@ std::vector<ConfigKey> train_keys() {
           "Also load optimizer state. train.init_from must be a run or checkpoint with the same "
           "optimizer.method."),
       KEY(train.seed, identity, whole(0, std::numeric_limits<std::int64_t>::max()),
-          "Seed for initialization and data order."),
+          "Seed for initialization and data order. A new run of `teson launch` draws one, and "
+          "records it."),
       KEY(train.mode, identity, any,
           "exact: bitwise deterministic, regardless of failures and replica count. elastic: each "
           "step averages over the live replicas."),

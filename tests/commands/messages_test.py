@@ -68,10 +68,13 @@ def test_quoted_text_cannot_steer_the_terminal_or_forge_a_line(case):
 @pytest.mark.forks("torch")
 def test_an_exception_of_the_users_cannot_either(case):
     needs_python()
-    raising = f"def raising(step, lane, microbatch):\n    raise ValueError({FORGED!r})\n"
+    # The check before the start reads only the first steps, so a worker meets the exception.
+    raising = "def raising(step, *place):\n    if step < 20:\n        return three(step, *place)\n"
+    raising += f"    raise ValueError({FORGED!r})\n"
     (case.folder / "models.py").write_text(MODELS + raising)
     sets = ["model.module=models.py:make", "data.function=models.py:raising", "cluster.replicas=1"]
-    run = case.train(sets=[*sets, f"model.python={PYTHON}"], status=2)
+    sets += ["model.loss=models.py:loss", "train.route=hooks", "train.steps=30"]
+    run = case.train(sets=[*sets, f"model.python={PYTHON}"], status=1)
     assert_harmless(run.text())
     assert_harmless(teson("logs", run.folder)[1])
 

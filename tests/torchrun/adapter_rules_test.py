@@ -16,8 +16,8 @@ from unittest.mock import Mock
 import pytest
 
 from teson.torchrun import frameworks, messages
-from teson.torchrun.node.storage import Storage
 from teson.torchrun.files.protection import Protection
+from teson.torchrun.node.storage import Storage
 from teson.torchrun.snapshots.compile_caches import CompileCaches
 
 AUTOGRAD = "torch._functorch._aot_autograd.autograd_cache"

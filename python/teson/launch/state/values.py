@@ -138,7 +138,7 @@ def restore(target: Any, saved: Any) -> Any:
             for key in saved:
                 target[key] = target.pop(key)
     elif isinstance(target, (list, collections.deque)) and type(saved) is type(target):
-        if isinstance(target, collections.deque) and target.maxlen != saved.maxlen:
+        if isinstance(saved, collections.deque) and getattr(target, "maxlen", 0) != saved.maxlen:
             target.__init__(target.copy(), saved.maxlen)  # type: ignore[misc]
         if len(target) == len(saved) == len(set(map(id, target))):
             saved = list(map(restore, target, saved))

@@ -20,6 +20,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/sim/draw.h"
 #include "teson/torchrun/links.h"
+#include "teson/torchrun/supervisor.h"
 
 namespace teson::simulation {
 namespace {
@@ -422,9 +423,11 @@ void TorchrunJob::run_controller() {
   const cluster::HostsWanted hosts{
       .count = nodes_, .count_min = nodes_min_, .listen = rendezvous_address};
   cluster::EventQueue queue;
-  const job::RunEnd end = cluster::Controller(config, folder, none, hosts, *journal, queue,
-                                              {.launcher = cluster_->launcher()})
-                              .run();
+  const job::RunEnd end =
+      cluster::Controller(
+          config, folder, none, hosts, *journal, queue,
+          {.open_supervisor = cluster::torchrun::open_supervisor, .launcher = cluster_->launcher()})
+          .run();
   if (const auto written = journal->finish(end, summary_); !written)
     faults_.push_back(written.error().message);
   end_ = end;

@@ -259,7 +259,7 @@ def what_is_left_out_of_a_corpus_is_told(case):
     assert "tokens, not the 100000 of data.vocabulary: the training text has nothing left to merge" in run.text(), run.text()
     copy = shutil.copy(folder / "a.txt", case.folder / "copy.txt")
     refused(case, 2, "entry 2 of the corpus has 0 training tokens", "an entry before it has, too", name="mixture",
-            sets=SETS + [f'data.corpus=["{folder} weight=1", "{copy} weight=1"]'])
+            sets=SETS + [f'data.corpus=["{folder} weight=1", "{copy} weight=1"]', "data.keep_duplicates=false"])
 
 
 def a_full_disk_is_named(case):

@@ -36,7 +36,7 @@ plugins:
       fields: { title: { boost: 3.0 } } # By default, one word of a heading outranks a whole message.
 nav:
   - Home: index.md
-  - Start: [install.md, quickstart.md, concepts/overview.md, concepts/restart.md, troubleshooting.md, guides/to_pytorch.md]
+  - Start: [install.md, quickstart.md, concepts/overview.md, concepts/restart.md, troubleshooting.md, resumes.md, guides/to_pytorch.md]
   - FAQ: [faq/torchrun.md, faq/accelerate.md]
   - teson torchrun:
       - guides/torchrun.md
@@ -47,15 +47,9 @@ nav:
       - guides/torchft.md
   - teson launch:
       - guides/launch.md
-      - guides/launch_contract.md
       - guides/converting.md
-      - guides/launch_accelerate.md
       - guides/launch_trainers.md
-      - guides/launch_main_process.md
-      - guides/launch_shards.md
       - guides/launch_gpus.md
-      - concepts/launch_state.md
-      - concepts/launch_checks.md
   - teson train:
       - guides/running.md
       - guides/from_pytorch.md
@@ -87,6 +81,7 @@ nav:
       - reference/commands.md
       - reference/api.md
       - reference/torchrun.md
+      - reference/launch.md
       - reference/train.md
       - reference/plan.md
       - reference/operations.md

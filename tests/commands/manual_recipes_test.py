@@ -119,7 +119,7 @@ def test_each_piece_of_toml_is_a_valid_configuration(tmp_path):
     [
         ("guides/converting.md", "carried =", "hidden_state"),
         ("guides/converting.md", "rollout =", "rollouts"),
-        ("concepts/launch_state.md", "progress =", "generator"),
+        ("reference/launch.md", "progress =", "generator"),
     ],
     ids=["hidden_state", "rollouts", "generator"],
 )

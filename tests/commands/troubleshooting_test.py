@@ -41,7 +41,8 @@ NO_FINDINGS = [
 
 def quoted_messages():
     """The lines of the page's consoles, and the code in the first column of its tables."""
-    page = (SOURCE / "docs/troubleshooting.md").read_text(encoding="utf-8")
+    names = "troubleshooting.md", "resumes.md"
+    page = "".join((SOURCE / "docs" / name).read_text(encoding="utf-8") for name in names)
     consoles = "".join(re.findall(r"(?ms)^```text\n(.*?)^```$", page))
     cells = "".join(re.findall(r"(?m)^\| (`[^|]*`) \|", page))
     return consoles.splitlines() + re.findall(r"`([^`]+)`", cells)

@@ -65,7 +65,7 @@ def drop_second_configuration(case):
 
 @pytest.mark.soak
 def test_the_recipe_of_the_manual(case):
-    page = (SOURCE / "docs/guides/launch_accelerate.md").read_text()
+    page = (SOURCE / "docs/guides/converting.md").read_text().split("## Accelerate loops")[1]
     lines = re.search(r"```diff\n(.*?)```", page, re.S)[1].splitlines()
     for name, dropped in (("original.py", "+"), ("train.py", "-")):
         text = "".join(f"{line[1:]}\n" for line in lines if not line.startswith(dropped))
@@ -84,7 +84,7 @@ def test_the_recipe_of_the_manual(case):
 
 @pytest.mark.soak
 def test_the_manuals_numbers_for_two_gpus_keep_the_learning_rates(case):
-    page = (SOURCE / "docs/guides/launch_accelerate.md").read_text()
+    page = (SOURCE / "docs/guides/converting.md").read_text().split("## Accelerate loops")[1]
     lines = re.search(r"```diff\n(.*?)```", page, re.S)[1].splitlines()
     accumulation, schedule = re.search(r"learning rates with `(.*?)` and `(.*?)`", page).groups()
     for name, dropped in (("original.py", "+"), ("train.py", "-")):

@@ -33,7 +33,8 @@ def markdown_of(path: Path) -> str:
     if path.suffix != ".md":
         header = f"---\nsearch: {{exclude: true}}\n---\n# {path.relative_to(ROOT)}"
         return f"{header}\n\n```{path.suffix[1:]}\n{text}```\n"
-    if path == DOCS / "troubleshooting.md":  # A search for a message should find its remedy first.
+    # A search for a message should find its remedy first.
+    if path in (DOCS / "troubleshooting.md", DOCS / "resumes.md"):
         return f"---\nsearch: {{boost: 4}}\n---\n{text}\n{WRAP_MESSAGES}"
     generate = references.GENERATORS.get(path)
     return generate(text) if generate else text

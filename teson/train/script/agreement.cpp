@@ -62,7 +62,7 @@ Error divergence(const Claims& own, const Claims& leaders, std::int64_t step, bo
       ErrorKind::invalid,
       fmt::format("the workers have diverged after step {}: {}. Either a restart has lost state "
                   "that changes from step to step, or the script depends on what varies between "
-                  "processes, such as a clock (docs/concepts/launch_state.md). An edit of the "
+                  "processes, such as a clock (docs/reference/launch.md). An edit of the "
                   "script during "
                   "a run has the same effect{}",
                   step, difference(own, leaders),
@@ -105,7 +105,7 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
     if (line == other) continue;
     return fail(ErrorKind::invalid,
                 "it has repeated step {}, and differs from the leader in {}. The "
-                "script probably has state that a restart loses (docs/concepts/launch_state.md). "
+                "script probably has state that a restart loses (docs/reference/launch.md). "
                 "If it has none, this host or the leader's may be miscomputing",
                 step, split_claim(line.empty() ? other : line).first);
   }

@@ -1,4 +1,4 @@
 """Gives a script one main process, although any worker may die.
 
-See docs/guides/launch_main_process.md.
+See docs/reference/launch.md#the-main-process.
 """

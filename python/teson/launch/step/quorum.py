@@ -451,7 +451,7 @@ class Quorum(Workers):
         with self._process.output.aside():  # Perhaps no other worker knows of the problem.
             super().warn(
                 f"{problem}. Write to it only on the main process "
-                "(docs/guides/launch_main_process.md)"
+                "(docs/reference/launch.md#the-main-process)"
             )
 
     def on_take_buffer(self, buffer: Any) -> None:

@@ -35,7 +35,7 @@ from .streams import StreamPass, StreamReports
 Measure = Callable[[Any], Sequence[float]]
 _UNREPEATABLE = "unrepeatable data"
 _STEPS_BETWEEN_CHECKS_MAX = 64
-_GUIDE = "docs/guides/launch_contract.md#data-loading"
+_GUIDE = "docs/reference/launch.md#data-loading"
 
 
 class Runner(Protocol):

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sys
 import threading
 
 import torch
@@ -54,6 +55,8 @@ class Guesses(Net):
 
 def hangs_once():
     """The first worker that builds it waits for something that never comes."""
+    if not sys.argv[0].endswith("worker.py"):  # the check before the start
+        return Net()
     with contextlib.suppress(FileExistsError):
         open(os.environ["HUNG"], "x").close()
         threading.Event().wait()

@@ -102,8 +102,7 @@ def what_would_not_train_alike_everywhere_is_refused_at_once(case):
     for name, words in [("Remembers", "passes with the same weights and tokens differ"), ("KeepsAView", "nan"),
                         ("Missing", "has no attribute 'Missing'")]:
         run = case.train(name, status=2, sets=model(name))
-        assert words in run.summary()["reason"], run.text()
-        assert run.summary()["steps"] == 0
+        assert words in run.text() and "step 1/" not in run.text(), run.text()
 
 
 def a_script_trains_hears_of_each_step_and_takes_the_weights(case):

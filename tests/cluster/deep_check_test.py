@@ -203,7 +203,7 @@ def test_the_only_host_is_checked_and_used_all_the_same(case):
     script = [SOURCE / "examples/launch/own_loop.py"]
     options = ["--deep-check=echo 'ECC: Fail'; exit 1", "--steps=1"]
     said = launching.launch(case, "run", script, options=options).text()
-    assert "fails on the job's only host" in said and "last lines: ECC: Fail" in said, said
+    assert "fails on the job's only host" in said and "its output: ECC: Fail" in said, said
 
 
 def test_a_check_that_would_not_run_is_refused(case):

@@ -61,6 +61,8 @@ class MeshAdminConfig(IgnoredConfig):
 class JobTrait:
     """The base of all job classes. A job can be sent to actors, and used there."""
 
+    _submits_batch_jobs = False
+
     def __init__(
         self,
         spec: Spec | None = None,
@@ -96,10 +98,10 @@ class JobTrait:
     def apply(self, client_script: str | None = None) -> None:
         """Requests new hosts, unless the job has some, and does not wait for them.
 
-        With `client_script`, a SlurmJob runs that command on its first node, and ends with it.
+        With `client_script`, a batch job runs that command on its first node, and ends with it.
         """
-        if client_script is not None and self._spec.kind != "SlurmJob":
-            raise RuntimeError(f"{self._spec.kind} cannot run a client_script; use SlurmJob")
+        if client_script is not None and not self._submits_batch_jobs:
+            raise RuntimeError(f"{self._spec.kind} cannot run a client_script; use a SLURM job")
         if client_script is not None and not client_script.strip():
             raise ValueError("client_script: expected a command, such as 'python train.py'")
         self._check_request()

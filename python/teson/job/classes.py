@@ -140,6 +140,8 @@ class SlurmJob(JobTrait):
     and `bind_to`.
     """
 
+    _submits_batch_jobs = True
+
     def __init__(
         self,
         meshes: Mapping[str, int],

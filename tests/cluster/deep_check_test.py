@@ -84,7 +84,7 @@ def test_a_spare_replaces_a_host_that_fails_before_it_is_used(case):
     assert (run.folder / "bad_hosts.tsv").read_text().startswith("n1\t")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_check_that_fails_on_most_hosts_or_hangs_blames_nobody(case):
     touch(case, "broken-n1", "broken-n2", "broken-n3", "hold-n4")
     with Cluster(5, case.folder) as cluster:
@@ -116,7 +116,7 @@ def test_a_suspect_is_checked_after_a_failure_and_never_beside_a_rank(case, host
     assert blamed(run) == ([suspect] if (hosts, fault) == (2, "host") else [])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_check_ends_with_its_agent_and_with_the_controller(case):
     touch(case, "hold-n1", "hold-n2")
     with Cluster(2, case.folder) as cluster:

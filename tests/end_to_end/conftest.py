@@ -30,6 +30,15 @@ MARKERS = [
 ]
 
 
+# Stable tests of slow files, which only the soak runs.
+SOAK = """device_test.a_wrong_kernel device_test.packed_microbatches device_test.the_all_reduce
+health_test.a_driver_that_hangs kubernetes_test.a_job_in_a_queue kubernetes_test.a_namespace_admin
+kubernetes_test.the_controller_outlives many_hosts_test.a_run_keeps many_hosts_test.a_sick_machine
+plan_test.workers_send python_test.a_function python_test.a_llama python_test.a_worker_that_hangs
+same_bits_test.a_graph_without same_bits_test.what_a_group_shares slurm_test.a_corpus
+slurm_test.a_run_ slurm_test.an_allocation slurm_test.every_worker slurm_test.nodes_need_not"""
+
+
 class HarnessModule(pytest.Module):
     def collect(self):
         for node in ast.walk(ast.parse(self.path.read_bytes())):
@@ -45,10 +54,13 @@ class HarnessModule(pytest.Module):
 
         run.place_as = test
         item = pytest.Function.from_parent(self, name=name, callobj=run)
-        if self.path.stem.endswith("soak"):
+        whole_name = f"{self.path.stem}.{name}"
+        is_soak = self.path.stem.endswith("soak") or whole_name.startswith(tuple(SOAK.split()))
+        if is_soak:
             item.add_marker(pytest.mark.soak)
         for marker, words in MARKERS:
-            if f"{self.path.stem}.{name}".startswith(tuple(words.split())):
+            is_named = whole_name.startswith(tuple(words.split()))
+            if is_named and not (is_soak and marker.name == "slow"):
                 item.add_marker(marker)
         return item
 

@@ -42,8 +42,12 @@ std::shared_ptr<grpc::Channel> connect(const Server& server,
                                        grpc::ChannelArguments arguments = {}) {
   arguments.SetInt(GRPC_ARG_USE_LOCAL_SUBCHANNEL_POOL,
                    1);  // a connection of its own, as another process has
-  return grpc::CreateCustomChannel("127.0.0.1:" + std::to_string(server.port()),
-                                   grpc::InsecureChannelCredentials(), arguments);
+  auto channel = grpc::CreateCustomChannel("127.0.0.1:" + std::to_string(server.port()),
+                                           grpc::InsecureChannelCredentials(), arguments);
+  // On a busy machine, gRPC's client now and then fails an attempt to connect with an unrelated
+  // errno. A call would fail with that attempt, whereas this waits for the next one.
+  EXPECT_TRUE(channel->WaitForConnected(std::chrono::system_clock::now() + 6 * plenty));
+  return channel;
 }
 
 ::torchft::QuorumMember member(const std::string& id) {

@@ -529,6 +529,16 @@ TEST_F(LighthouseStateTest, only_who_does_not_wait_is_suspected_of_a_hang) {
   EXPECT_THAT(refused_.at(a).message, HasSubstr("phase compute"));
 }
 
+TEST_F(LighthouseStateTest, a_member_that_falls_silent_in_a_long_pass_is_not_taken_for_hung) {
+  make(2);
+  const Link a = join(1, 0);
+  const Link b = join(2, 1);
+  // The wait for a hang would end at 2 s, and the wait for a silent member ends at 2.3 s.
+  stall({{a, Phase::compute}, {b, Phase::waiting_for_peers}}, milliseconds(1300));
+  stall({{b, Phase::waiting_for_peers}}, hours(1));
+  EXPECT_THAT(expulsions(), testing::ElementsAre(Cause::silent));
+}
+
 TEST_F(LighthouseStateTest, a_script_hangs_only_once_another_worker_has_waited_for_it) {
   make(2);
   const Link a = join(1, 0);

@@ -162,6 +162,7 @@ void LighthouseState::watch_progress() {
         return peers_.at(a).progress_at < peers_.at(b).progress_at;
       });
   Peer& peer = peers_.at(worst);
+  if (now_ - peer.heard_at > rules_.bounds.answer()) return;      // watch_links judges silence
   if (peer.beat.phase == Phase::idle && waiting.empty()) return;  // nobody has anything to do
   if (ScriptWatch::may_pause(peer.beat.phase, members, patience_, now_)) return;
   judge_stall(peer, suspects);

@@ -48,6 +48,8 @@ list(APPEND seeds 26122600008817)
 list(APPEND seeds 1798702274)
 # A host of the only replica breaks while the only spare is drained.
 list(APPEND seeds 270104720392)
+# A worker is cut off in a long pass, shortly before it would count as hung.
+list(APPEND seeds 9500007)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.${seed} COMMAND teson_simulated_jobs --seeds 1 --first ${seed})
 endforeach()
@@ -92,6 +94,8 @@ foreach(seed ${seeds})
 endforeach()
 # After a rollback, a replicated actor needs fewer empty steps than before.
 add_test(NAME jobs_simulated.replicated.270104810552 COMMAND teson_simulated_jobs --replicated --seeds 1 --first 270104810552)
+# One host is broken, one is sick, and the workers of the third are killed three times.
+add_test(NAME jobs_simulated.replicated.9200377 COMMAND teson_simulated_jobs --replicated --seeds 1 --first 9200377)
 # The nodes are killed before they have removed an old snapshot.
 # A host that was found faulty long ago trains again, and another host hangs.
 add_test(NAME jobs_simulated.torchrun.270104102765 COMMAND teson_simulated_jobs --torchrun --seeds 1 --first 270104102765)

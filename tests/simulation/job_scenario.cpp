@@ -27,6 +27,7 @@
 #include "tests/simulation/run_checks.h"
 #include "tests/simulation/small_config.h"
 #include "tests/simulation/small_engine.h"
+#include "tests/simulation/unusable_hosts.h"
 
 namespace teson::simulation {
 namespace {
@@ -188,7 +189,8 @@ void JobScenario::run_controller() {
   if (end.kind == job::EndKind::completed) end_ = end;
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
-  if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_))
+  if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_) &&
+      !has_struck_every_host())
     fault("a session fails: " + end.reason);
 }
 
@@ -234,7 +236,7 @@ void JobScenario::run_script_worker() {
 void JobScenario::run_agent() {
   const auto look = [this, host = scheduler_.process().host] {
     std::vector<reliability::Finding> findings;
-    if (sick_hosts_.contains(host)) findings.push_back({.is_sick = true, .text = "its disk fails"});
+    if (sick_hosts_.contains(host)) findings.push_back({.is_sick = true, .text = sickness});
     return findings;
   };
   const std::atomic<bool> leaves = false;

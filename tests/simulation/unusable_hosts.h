@@ -11,6 +11,9 @@
 
 namespace teson::simulation {
 
+/// What the health check of a sick host finds.
+inline constexpr const char* sickness = "its disk fails";
+
 inline std::ptrdiff_t count_unusable(const std::set<int>& sick, const std::map<int, bool>& broken,
                                      const std::vector<std::string>& drained) {
   std::set<std::string> names(drained.begin(), drained.end());

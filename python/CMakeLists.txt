@@ -40,7 +40,7 @@ add_dependencies(teson_python teson_python_sigterm)
 file(GLOB sources CONFIGURE_DEPENDS actors/*.cpp)
 add_library(teson_python_actors MODULE ${sources})
 teson_unity(teson_python_actors)
-target_link_libraries(teson_python_actors PRIVATE teson_controller nlohmann_json::nlohmann_json teson::compile)
+target_link_libraries(teson_python_actors PRIVATE teson_controller Boost::headers nlohmann_json::nlohmann_json teson::compile)
 set_target_properties(teson_python_actors PROPERTIES PREFIX "" OUTPUT_NAME actors LIBRARY_OUTPUT_DIRECTORY ${package}/teson CXX_VISIBILITY_PRESET hidden)
 target_link_options(teson_python_actors PRIVATE -Wl,--exclude-libs,ALL)
 

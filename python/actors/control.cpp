@@ -1,11 +1,13 @@
 // The C interface for starting and stopping things. Requests and answers are JSON.
 
+#include <cmath>
 #include <csignal>
 #include <cstdlib>
 #include <map>
 #include <string>
 #include <string_view>
 
+#include <boost/algorithm/hex.hpp>
 #include <nlohmann/json.hpp>
 #include <sys/prctl.h>
 #include <unistd.h>
@@ -16,6 +18,7 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/json.h"
 #include "teson/base/log.h"
+#include "teson/controller/telemetry/event_file.h"
 #include "teson/hosts/launchers/launchers.h"
 #include "teson/net/loop.h"
 
@@ -178,6 +181,22 @@ Result<Json> derive_secret(const Json& request) {
   return Json(actors->derive_secret(request.at("purpose").get<std::string>()));
 }
 
+/// Returns the records of a TensorBoard event file in hexadecimal digits. The beginning of a file
+/// makes TensorBoard drop what it has read of an earlier one.
+Result<Json> encode_events(const Json& request) {
+  std::string records;
+  if (request.at("begins_file"))
+    records = cluster::first_record(wall_ns()) + cluster::start_record(wall_ns(), 0);
+  for (const Json& line : request.at("lines")) {
+    std::vector<cluster::Scalar> scalars;
+    for (const auto& [name, value] : line.at("metrics").get_ref<const Json::object_t&>())
+      scalars.push_back({name, value.is_null() ? std::nan("") : value.get<double>()});
+    const auto time = static_cast<std::int64_t>(line.at("time").get<double>() * 1e9);
+    records += cluster::scalar_record(time, line.at("step"), scalars);
+  }
+  return Json(boost::algorithm::hex(records));
+}
+
 Result<Json> spawn_procs(const Json& request) {
   Owner::Procs wanted{.name = request.at("name"),
                       .pool = request.at("pool"),
@@ -214,6 +233,7 @@ Result<Json> perform(std::string_view operation, const char* request) try {
       {"start_owner", start_owner},
       {"attach", attach},
       {"default_options", default_options},
+      {"encode_events", encode_events},
       {"serve", serve},
       {"host_actor", host_actor},
       {"stop_actor", stop_actor},

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from teson.common.encoding import codec
-from teson.replicated import log_metrics, metrics, tensorboard
+from teson.replicated import log_metrics, metrics
 
 pytestmark = pytest.mark.one_process
 
@@ -32,12 +32,6 @@ def test_damaged_lines_and_repeated_calls_are_dropped(tmp_path):
     assert found == [{"reward": 0.5, "kl": None}, {"reward": 1.0, "kl": None}, {"reward": 7.0}]
     events = (tmp_path / "events.out.tfevents.logged").read_bytes()
     assert events.count(b"reward") == 3 and b"reward\x15" + struct.pack("<f", 7) in events
-
-
-def test_the_checksum_is_a_masked_crc32c():
-    crc = 0xE3069283  # the published check value
-    masked = ((crc >> 15 | crc << 17) + 0xA282EAD8) % (1 << 32)
-    assert tensorboard._masked_crc32c(b"123456789") == struct.pack("<I", masked)
 
 
 def test_mistakes_are_named():

@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Callable, SupportsFloat
 
-from . import tensorboard
+from teson.actor import native
+
 from .receipts import Logged, metrics_in
 
 _EVENT_FILE = "events.out.tfevents.logged"
@@ -90,8 +91,7 @@ class MetricsLog:
             for text in self._path.read_bytes().splitlines():
                 with contextlib.suppress(ValueError, LookupError, TypeError):  # A crash tore it.
                     line = json.loads(text)
-                    if line["call"] < end:
-                        tensorboard.scalars(line["time"], line["step"], line["metrics"])
+                    if line["call"] < end and line.keys() >= {"time", "step", "metrics"}:
                         lines.append(line)
             self._last_call = max((x["call"] for x in lines if "read" not in x), default=0)
             new = self._path.with_suffix(".new")
@@ -119,10 +119,8 @@ class MetricsLog:
             file.flush()
             os.fdatasync(file.fileno())
         with path.with_name(_EVENT_FILE).open("ab") as events:
-            if not events.tell():
-                events.write(tensorboard.beginning(time.time()))
-            for line in lines:
-                events.write(tensorboard.scalars(line["time"], line["step"], line["metrics"]))
+            records = native.control("encode_events", lines=lines, begins_file=not events.tell())
+            events.write(bytes.fromhex(records))
 
 
 def _as_json(numbers: dict[str, float]) -> dict[str, float | None]:

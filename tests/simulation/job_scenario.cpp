@@ -190,7 +190,7 @@ void JobScenario::run_controller() {
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
   if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_) &&
-      !has_struck_every_host())
+      !are_all_struck(config_, broken_hosts_, hosts_ + spares_))
     fault("a session fails: " + end.reason);
 }
 
@@ -235,9 +235,7 @@ void JobScenario::run_script_worker() {
 
 void JobScenario::run_agent() {
   const auto look = [this, host = scheduler_.process().host] {
-    std::vector<reliability::Finding> findings;
-    if (sick_hosts_.contains(host)) findings.push_back({.is_sick = true, .text = sickness});
-    return findings;
+    return health_findings(sick_hosts_.contains(host));
   };
   const std::atomic<bool> leaves = false;
   const auto server = actor::HostServer::start(

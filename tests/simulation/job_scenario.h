@@ -80,7 +80,6 @@ class JobScenario {
   /// From now on no worker can start or compute on a host, for as long as there are spares.
   void break_host(int host);
   [[nodiscard]] bool lacks_replacement(const std::vector<std::string>& drained) const;
-  [[nodiscard]] bool has_struck_every_host() const;
   void strike_disk();
   /// What a terminal or a scheduler says to the controller.
   void signal_run();

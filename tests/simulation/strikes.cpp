@@ -4,7 +4,6 @@
 #include <chrono>
 #include <filesystem>
 #include <mutex>
-#include <string>
 #include <utility>
 #include <vector>
 
@@ -14,7 +13,6 @@
 
 #include "teson/base/thread.h"
 #include "teson/checkpoint/checkpoint.h"
-#include "teson/job/records.h"
 #include "teson/job/run_folder.h"
 #include "teson/sim/draw.h"
 #include "tests/simulation/job_scenario.h"
@@ -253,19 +251,6 @@ void JobScenario::break_host(int host) {
 bool JobScenario::lacks_replacement(const std::vector<std::string>& drained) const {
   return !broken_hosts_.empty() && config_.cluster.replicas == 1 &&
          count_unusable(sick_hosts_, broken_hosts_, drained) > spares_;
-}
-
-// With no healthy host left, a replica may be tried on a broken one, and its failure ends the
-// session. A host whose workers are killed again and again counts as unhealthy too.
-bool JobScenario::has_struck_every_host() const {
-  const auto events = job::read_event_records(job::RunPaths(config_.run.dir).events());
-  if (broken_hosts_.empty() || !events) return false;
-  std::vector<std::string> struck;
-  for (const job::EventRecord& event : *events) {
-    if (event.cause == sickness || event.cause.starts_with("its workers ended"))
-      struck.push_back(event.host);
-  }
-  return count_unusable({}, broken_hosts_, struck) == hosts_ + spares_;
 }
 
 void JobScenario::strike_disk() {

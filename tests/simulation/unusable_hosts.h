@@ -1,4 +1,4 @@
-// Counts the hosts of a simulated job that cannot replace a broken one.
+// The hosts of a simulated job that cannot replace a broken one.
 #pragma once
 
 #include <cstddef>
@@ -9,10 +9,18 @@
 
 #include <fmt/format.h>
 
+#include "teson/hosts/health/machine_health.h"
+#include "teson/job/records.h"
+#include "teson/job/run_folder.h"
+
 namespace teson::simulation {
 
-/// What the health check of a sick host finds.
 inline constexpr const char* sickness = "its disk fails";
+
+inline std::vector<reliability::Finding> health_findings(bool is_sick) {
+  if (!is_sick) return {};
+  return {{.is_sick = true, .text = sickness}};
+}
 
 inline std::ptrdiff_t count_unusable(const std::set<int>& sick, const std::map<int, bool>& broken,
                                      const std::vector<std::string>& drained) {
@@ -22,6 +30,20 @@ inline std::ptrdiff_t count_unusable(const std::set<int>& sick, const std::map<i
   for (const auto& [host, how] : broken)
     names.insert(fmt::format("host{}", host));
   return std::ssize(names);
+}
+
+/// With no healthy host left, a replica may be tried on a broken one, and its failure ends the
+/// session. A host whose workers are killed again and again counts as unhealthy too.
+inline bool are_all_struck(const job::Config& config, const std::map<int, bool>& broken,
+                           int hosts) {
+  const auto events = job::read_event_records(job::RunPaths(config.run.dir).events());
+  if (broken.empty() || !events) return false;
+  std::vector<std::string> struck;
+  for (const job::EventRecord& event : *events) {
+    if (event.cause == sickness || event.cause.starts_with("its workers ended"))
+      struck.push_back(event.host);
+  }
+  return count_unusable({}, broken, struck) == hosts;
 }
 
 }  // namespace teson::simulation

@@ -36,47 +36,39 @@ plugins:
       fields: { title: { boost: 3.0 } } # By default, one word of a heading outranks a whole message.
 nav:
   - Home: index.md
-  - Start: [install.md, quickstart.md, concepts/overview.md, concepts/restart.md, troubleshooting.md, resumes.md, guides/to_pytorch.md]
-  - FAQ: [faq/torchrun.md, faq/accelerate.md]
+  - Start: [install.md, quickstart.md, concepts/overview.md, troubleshooting.md, resumes.md]
   - teson torchrun:
       - guides/torchrun.md
       - guides/torchrun_resume.md
       - guides/torchrun_frameworks.md
-      - guides/torchrun_nodes.md
       - guides/torchrun_runs.md
       - guides/torchft.md
   - teson launch:
       - guides/launch.md
       - guides/converting.md
-      - guides/launch_trainers.md
       - guides/launch_gpus.md
   - teson train:
       - guides/running.md
-      - guides/from_pytorch.md
       - guides/fine_tuning.md
       - guides/python.md
       - guides/own_model.md
       - guides/data.md
       - guides/parallelism.md
       - guides/memory.md
-      - guides/profiling.md
   - Clusters:
       - guides/clusters.md
       - guides/slurm.md
       - guides/kubernetes.md
-      - guides/containers.md
       - guides/gpu.md
   - Operating:
       - guides/sizing.md
       - guides/checkpoints.md
       - guides/object_storage.md
       - guides/operations.md
-      - guides/scaling.md
       - guides/health.md
       - guides/replay.md
-      - guides/simulate.md
       - guides/security.md
-  - Actors: [guides/python_actors.md, guides/replicated_actors.md, guides/jobs.md, guides/from_monarch.md, guides/actors.md, reference/actors_reference.md]
+  - Actors: [guides/python_actors.md, guides/replicated_actors.md, guides/jobs.md, guides/from_monarch.md]
   - Reference:
       - reference/commands.md
       - reference/api.md
@@ -86,7 +78,6 @@ nav:
       - reference/plan.md
       - reference/operations.md
       - reference/configuration.md
-      - reference/variables.md
       - reference/features.md
       - reference/patches.md
       - reference/architectures.md
@@ -98,6 +89,7 @@ nav:
       - internals/architecture.md
       - internals/launch.md
       - internals/compiler.md
+      - internals/actors.md
       - Formats:
           - formats/run_folder.md
           - formats/checkpoint.md
@@ -106,6 +98,5 @@ nav:
           - formats/model.md
           - formats/admin.md
           - formats/frame.md
-          - formats/lighthouse.md
       - Contributing: source/CONTRIBUTING.md
       - Tests: source/tests/README.md

@@ -16,7 +16,7 @@ MORE_FIELDS = {"ChannelState": 52, "JobScenario": 45, "LighthouseState": 38, "Re
 MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
 # These parts of `teson launch` infer what a script does (docs/internals/launch.md). Their lines may shrink, but not grow.
 LAUNCH_LINES_MAX = {"state": 4400, "data": 3750, "files": 2600, "main_process": 1300}
-FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder", "lighthouse"]
+FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder"]
 
 # Written in pieces, so that this file passes its own test.
 WORDS = {

@@ -1,4 +1,4 @@
-"""`teson scale` and `teson drain` for a job that is running: docs/guides/scaling.md."""
+"""`teson scale` and `teson drain` for a job that is running: docs/guides/operations.md."""
 
 from __future__ import annotations
 

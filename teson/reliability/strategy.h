@@ -35,7 +35,7 @@ struct Strategy {
 };
 
 /// By hand, as HyperPod does it, and replica groups as Tesón has them, for a job on so many hosts.
-/// Where the times are from: docs/guides/simulate.md.
+/// Where the times are from: docs/guides/sizing.md.
 std::vector<Strategy> usual_strategies(int hosts);
 
 /// "groups" or "groups:spares=4,replace=30s": one of the usual ones, with other values. The text is

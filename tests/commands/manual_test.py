@@ -62,7 +62,7 @@ def test_the_pages_on_running_work(case):
     enter_checkout(case)
     for name in "ab":
         shell(case, f"teson train configs/tiny.toml --steps 1 --run-dir runs/{name}")
-    follow(case, "docs/guides/running.md")
+    assert "profile.txt" in follow(case, "docs/guides/running.md")
     assert "resumed from step 75" in follow(case, "docs/guides/checkpoints.md")
     follow(case, "docs/reference/configuration.md")
     assert "peak per worker" in follow(case, "docs/guides/memory.md")
@@ -224,7 +224,7 @@ def test_the_recipe_for_accelerate_works(case):
 
 
 def test_the_table_of_spares_is_what_its_command_prints(case):
-    page = (SOURCE / "docs/guides/sizing.md").read_text()
+    page = (SOURCE / "docs/guides/sizing.md").read_text().split("\n## Replicas\n")[0]
     (command,) = re.findall(r"(?m)^    (teson simulate .*)", page)
     rows = re.findall(r"(?m)^\| (\d+) \|(.*)", page)
     assert len(rows) == 2

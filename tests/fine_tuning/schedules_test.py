@@ -1,4 +1,4 @@
-"""Schedules, and the settings of docs/guides/from_pytorch.md, against their originals."""
+"""Schedules, and the settings of docs/guides/running.md, against their originals."""
 
 import json
 import math

@@ -291,7 +291,7 @@ def test_corpora_and_models_come_from_the_bucket(case):
     with s3.serve(case.folder) as store:
         env, base = store.environment, f"s3://{s3.BUCKET}"
         (case.folder / "text").mkdir()
-        for name in ("clusters", "actors"):
+        for name in ("clusters", "health"):
             text = (SOURCE / f"docs/guides/{name}.md").read_bytes()
             (case.folder / f"text/{name}.txt").write_bytes(text)
             store.put(f"text/{name}.txt", text)

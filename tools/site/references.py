@@ -105,14 +105,14 @@ def variables(page: str) -> str:
     described = set(re.findall(r"TESON_\w+", page))
     if gone := described - found:
         names = ", ".join(sorted(gone))
-        sys.exit(f"docs/reference/variables.md describes {names}, which no source uses")
+        sys.exit(f"docs/reference/operations.md describes {names}, which no source uses")
     others = "".join(f"- `{name}`\n" for name in sorted(found - described))
     return f"{page}\n## Internal variables\n\nThese may change in any release.\n\n{others}"
 
 
 GENERATORS = {
     ROOT / "docs/reference/configuration.md": lambda _page: teson("config", "--markdown"),
-    ROOT / "docs/reference/variables.md": variables,
+    ROOT / "docs/reference/operations.md": variables,
 }
 COMMITTED = {
     ROOT / "docs/reference/commands.md": commands_page,

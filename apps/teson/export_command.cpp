@@ -13,6 +13,8 @@
 #include "teson/controller/session/signals.h"
 #include "teson/data/installed_python.h"
 #include "teson/hosts/programs.h"
+#include "teson/job/run_folder.h"
+#include "teson/job/serves_calls.h"
 #include "teson/weights/export.h"
 
 namespace teson::apps {
@@ -55,11 +57,15 @@ Result<void> write_model(const ExportArguments& arguments, const std::stop_token
   return {};
 }
 
+bool is_actors_run(const std::filesystem::path& folder) {
+  const auto config = job::load_config(job::RunPaths{folder}.config());
+  return config && job::serves_calls(*config);
+}
+
 // The model is a run, or lies in its folder `saved` or `checkpoints`.
 bool is_of_actor(const ExportArguments& arguments) {
   const std::filesystem::path model = arguments.model;
-  return !arguments.attribute.empty() || file_exists(model / "journal") ||
-         file_exists(model / "../../journal");
+  return !arguments.attribute.empty() || is_actors_run(model) || is_actors_run(model / "../..");
 }
 
 /// Returns only on failure. Only Python reads an actor's state.

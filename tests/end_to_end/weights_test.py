@@ -24,6 +24,7 @@ def the_graph_is_that_of_the_initial_model(case):
 
 def a_run_goes_on_from_the_weights_of_another(case):
     first = case.train("first", sets=SETS)
+    (first.folder / "journal").mkdir()  # That name does not make it a replicated actor's run.
     teson("export", first.folder, case.folder / "hf")
     teson("export", first.folder, case.folder / "hf_half", "--type", "bf16")
     config = json.loads((case.folder / "hf" / "config.json").read_text())

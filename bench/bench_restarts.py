@@ -4,6 +4,9 @@
 For `snapshot`, this process is one of many ranks, and the others are torch's fake process group.
 It holds 216 tiny shards, as many as with Llama 3 405B in 16 pipeline stages with AdamW.
 
+For `copy`, this process saves 1 GB in 216 tensors into /dev/shm: with `torch.save`, as a Trainer's
+rank does, and as shards, as torchtitan's does.
+
 For `spare`, `teson torchrun` runs a compiled model on one rank. Each attempt has an empty temporary
 folder, and so no compile cache. The first is killed, and the second stands for a spare. The
 cost that Tesón prints for that restart is compared with the script's own clock.
@@ -21,8 +24,9 @@ import re
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +73,29 @@ def snapshot(folder: Path) -> Iterator[dict[str, Any]]:
         dist.destroy_process_group()
 
 
+def copy(_: Path) -> Iterator[dict[str, Any]]:
+    sys.path.insert(0, str(PACKAGE))
+    import torch
+    import torch.distributed as dist
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    from teson.torchrun.snapshots import files, shards
+
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)
+    state = {f"layers.{n}": torch.randn(10**9 // 4 // SHARDS) for n in range(SHARDS)}
+    writers: dict[str, Callable[[Any, Path], object]] = {"torch": torch.save, "shards": shards.save}
+    for name, save in writers.items():
+        seconds = []
+        for _turn in range(5):
+            with tempfile.TemporaryDirectory(dir=files.MEMORY) as folder:
+                began = time.process_time()
+                save(state, Path(folder, "saved"))
+                seconds.append(time.process_time() - began)
+        value = statistics.median(seconds)
+        yield {"name": f"restarts.snapshot_copy.{name}", "value": value, "unit": "CPU s/GB"}
+    dist.destroy_process_group()
+
+
 def run(folder: Path, launcher: list[Any], *command: Any, **variables: str) -> str:
     env = os.environ | ENVIRONMENT | {"TESON_PYTHON": str(PYTHON)} | variables
     words = [*launcher, "--standalone", "--local-addr=127.0.0.1", *command]
@@ -108,7 +135,7 @@ def teardown(folder: Path) -> Iterator[dict[str, Any]]:
     yield line | {"peer_value": seconds[1], "ratio": seconds[0] / seconds[1]}
 
 
-PARTS = {"snapshot": snapshot, "spare": spare, "teardown": teardown}
+PARTS = {"snapshot": snapshot, "copy": copy, "spare": spare, "teardown": teardown}
 
 
 def measure(case: Any, asked: argparse.Namespace, _: object) -> Iterator[dict[str, Any]]:

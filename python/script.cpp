@@ -120,7 +120,8 @@ struct PythonScript final : train::Script, train::LaneMemory {
       [this] { return worker::time_of_other_threads() + std::chrono::seconds(waits.load()); }};
   std::unique_ptr<train::Arrays> arrays;  ///< where the script's gradients are summed
   const TesonScript* calls = nullptr;
-  std::unique_ptr<train::ShardExchange> exchange;  ///< with several shards
+  std::unique_ptr<train::ShardExchange> exchange;          ///< with several shards
+  std::unique_ptr<train::ActivationExchange> activations;  ///< with context parallelism
   train::SavedState saved;
   Allocate allocate;
   Pieces lent;
@@ -171,7 +172,7 @@ TESON_EXPORT void teson_script_open_device(const cuda::TorchCalls* torch) {
   const job::WorkerOrder& order = self.rank.order();
   if (torch != nullptr && order.replica == 0 && order.shard == 0 && !order.others_train) {
     const job::ClusterSection& mesh = self.rank.config().cluster;
-    if (const auto nccl = cuda::NcclApi::load(); !nccl && mesh.replicas * mesh.shards > 1)
+    if (const auto nccl = cuda::NcclApi::load(); !nccl && mesh.workers() > 1)
       self.warn(nccl.error().message);
   }
   if (const train::Group& group = self.rank.group(); group.size() > 1) {
@@ -182,6 +183,10 @@ TESON_EXPORT void teson_script_open_device(const cuda::TorchCalls* torch) {
           "the shards exchange tensors through host memory, which is much slower than NCCL "
           "(docs/guides/gpu.md)");
     }
+  }
+  if (const train::Group& group = self.rank.context_group(); group.size() > 1) {
+    self.activations =
+        self.or_exit([&] { return train::ActivationExchange::connect(group, *self.arrays); });
   }
 }
 
@@ -198,6 +203,15 @@ TESON_EXPORT void teson_script_transfer(const TesonTransfer* transfers, std::siz
 TESON_EXPORT void teson_script_wait_for_transfers(bool on_stream) {
   auto& exchange = *script().exchange;
   script().or_exit([&] { return on_stream ? exchange.wait_on_stream() : exchange.wait(); });
+}
+
+TESON_EXPORT void teson_script_exchange_activations(const TesonTransfer* transfers,
+                                                    std::size_t count) {
+  script().or_exit([=] { return exchange_activations(*script().activations, {transfers, count}); });
+}
+
+TESON_EXPORT void teson_script_wait_for_activations() {
+  script().or_exit([] { return script().activations->wait(); });
 }
 
 /// Returns the number of parts of the state at which the script is to enter, or 0 for its start.

@@ -34,7 +34,7 @@ namespace {
 
 struct LaunchArguments : SessionArguments {
   const CLI::App* parser = nullptr;  ///< What it leaves unparsed is the script and its arguments.
-  std::optional<int> replicas, shards, expert_parallel, lanes;
+  std::optional<int> replicas, shards, context_parallel, expert_parallel, lanes;
   bool is_module = false;
   bool check = false;
   bool accepts_changes = false;
@@ -148,12 +148,17 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
                           [](auto& set) { return set.starts_with("script."); }))
     return fail(ErrorKind::invalid, "--set script.*: name the script itself, and give --lanes");
   if (const auto gpus = static_cast<unsigned>(arguments.session.hosts.gpus_per_node);
-      !arguments.replicas && std::has_single_bit(gpus) && asks_for_sharding(command))
-    arguments.overrides.insert(arguments.overrides.begin(), fmt::format("cluster.shards={}", gpus));
+      !arguments.replicas && std::has_single_bit(gpus) && asks_for_sharding(command)) {
+    const int shards = std::max(static_cast<int>(gpus) / arguments.context_parallel.value_or(1), 1);
+    arguments.overrides.insert(arguments.overrides.begin(),
+                               fmt::format("cluster.shards={}", shards));
+  }
   if (arguments.replicas)
     arguments.overrides.push_back(fmt::format("cluster.replicas={}", *arguments.replicas));
   if (arguments.shards)
     arguments.overrides.push_back(fmt::format("cluster.shards={}", *arguments.shards));
+  if (const auto degree = arguments.context_parallel)
+    arguments.overrides.push_back(fmt::format("cluster.context_parallel={}", *degree));
   if (const auto degree = arguments.expert_parallel)
     arguments.overrides.push_back(fmt::format("cluster.expert_parallel={}", *degree));
   std::vector<std::string> options;
@@ -215,6 +220,11 @@ void add_launch(Commands& commands) {
                    "Workers in each replica, a power of two. They shard its parameters, gradients "
                    "and optimizer state (FSDP). A new run's batch can grow with them: see --lanes")
       ->check(number_from(1, 1024));
+  command
+      ->add_option("--context-parallel", arguments->context_parallel,
+                   "Workers that split each sequence, a power of two. A replica then has this many "
+                   "times --shards workers, and is sharded over all of them")
+      ->check(number_from(1, 64));
   command
       ->add_option(
           "--expert-parallel", arguments->expert_parallel,

@@ -22,6 +22,21 @@ Result<void> start_transfers(train::ShardExchange& exchange,
   return exchange.start(std::move(on_host), on_device);
 }
 
+Result<void> exchange_activations(train::ActivationExchange& exchange,
+                                  std::span<const TesonTransfer> transfers) {
+  train::Exchange on_host{.name = "teson::activations"};
+  train::Exchange on_device = on_host;
+  for (const TesonTransfer& each : transfers) {
+    auto& all = each.on_device ? on_device : on_host;
+    const std::span data(each.data, each.elements);
+    if (each.kind == TesonTransfer::Kind::send)
+      all.send(data, each.peer);
+    else
+      all.receive(data, each.peer);
+  }
+  return exchange.run(on_host, on_device);
+}
+
 Result<std::string> gather_json(const train::Group& group, const std::string& own) {
   TESON_TRY(const auto all, group.gather_texts(own));
   return fmt::format("[{}]", fmt::join(all, ","));

@@ -361,7 +361,8 @@ std::vector<ConfigProblem> check_rules(const Config& config) {
     check_interval(config, problems);
     if (config.script.torchrun) return problems;
     check_cluster(config, problems);
-    return problems.empty() ? check_experts(config) : problems;
+    if (problems.empty()) problems = check_experts(config);
+    return problems.empty() ? check_model_parallelism(config) : problems;
   }
   if (config.script.torchrun) problems.push_back({{"script.torchrun"}, "needs script.command"});
   if (config.script.lanes != 1)

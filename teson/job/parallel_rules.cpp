@@ -109,7 +109,6 @@ std::vector<ConfigProblem> check_experts(const Config& config) {
                          fitting.size() == 1 ? "s, unless you raise cluster.shards" : "")}};
   }
   const ModelKind kind = model_kind(config);
-  if (kind == ModelKind::script) return {};
   if (kind == ModelKind::cpp_module ||
       (kind == ModelKind::built_in && config.train.init_from.empty())) {
     return {{{key},
@@ -118,7 +117,8 @@ std::vector<ConfigProblem> check_experts(const Config& config) {
   }
   if (const std::string split = model_parallel_key(cluster); !split.empty())
     return {{{key, split}, fmt::format("cannot be combined with {}; leave one out", split)}};
-  if (!cluster.moves_tokens() || cluster.share == Share::weights) return {};
+  if (kind == ModelKind::script || !cluster.moves_tokens() || cluster.share == Share::weights)
+    return {};
   return {{{key, "cluster.share"}, R"(needs cluster.share = "weights")"}};
 }
 

@@ -64,6 +64,7 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
                                    "cluster.audit_cost",
                                    "cluster.shards",
                                    "cluster.prefetch_mb",
+                                   "cluster.context_parallel",
                                    "cluster.expert_parallel",
                                    "train.router_bias_rate"};
   const Config defaults = defaults_beside(config);

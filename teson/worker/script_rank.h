@@ -34,6 +34,8 @@ class ScriptRank {
   /// can. Returns the state at which the script is to enter, or none for its start.
   Result<train::SavedState> join(const Parts& parts);
   const train::Group& group() const { return process_.links->group(); }
+  /// The ranks that compute the same items as this one.
+  const train::Group& context_group() const { return process_.links->mesh().context(); }
   train::Rounds& rounds() { return *rounds_; }
   std::int64_t step() const { return replica_->state().step; }
   std::int64_t empty_steps() const { return replica_->state().empty_steps; }

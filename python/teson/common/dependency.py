@@ -109,7 +109,7 @@ class Dependency(NamedTuple):
     @contextmanager
     def overriding(self, instance: object, **attributes: object) -> Iterator[None]:
         """Patches declared attributes of one object for the length of a block."""
-        declared = " ".join(self.names.values()).split()
+        declared = " ".join(self.names.values()).replace("self.", "").split()
         assert all(f"{name}=" in declared for name in attributes), f"declare {list(attributes)}"
         own = vars(instance)
         before = {name: own[name] for name in attributes if name in own}

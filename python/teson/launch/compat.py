@@ -238,6 +238,19 @@ CAUSAL_LOSS = PRETRAINED._replace(
         "transformers.modeling_utils:PreTrainedModel": "loss_function=",
     }
 )
+SPLIT_MODELS = PRETRAINED._replace(
+    names={
+        "transformers.modeling_utils:AttentionInterface": "get_interface=",
+        "transformers.modeling_utils:PreTrainedModel": "self._loss_function=",
+    }
+)
+SPLIT_TORCH = TORCH._replace(
+    names={
+        "torch": "compile=",
+        "torch.autograd": "_engine_run_backward=",
+        "torch.nn:Module": "forward= self.training= self._forward_hooks=",
+    }
+)
 ARGUMENTS = PRETRAINED._replace(
     names={"transformers.training_args:TrainingArguments": "__post_init__="}
 )
@@ -282,6 +295,9 @@ TRL = Dependency(
         "trl.experimental.sdft.sdft_trainer:SDFTTrainer": "self._step self._buffered_inputs",
         "trl.experimental.sdpo.sdpo_trainer:SDPOTrainer": "self._step self._buffered_inputs",
     },
+)
+FUSED_HEAD = Dependency(
+    "trl", "1.20 to 1.21", {"trl.trainer.utils": "_ChunkedLogProbFunction="}, since="1.20"
 )
 AXOLOTL = Dependency(
     "axolotl",

@@ -67,7 +67,7 @@ def _adapt(worker: process.Process) -> None:
     compat.PYTHON.check()
     if settings["train.device"] == "cuda":
         adapt_gpu_libraries()
-    adapt_libraries(settings["train.seed"], settings["cluster.shards"] > 1)
+    adapt_libraries(settings["train.seed"], worker.shards > 1)
     _follow_exit(worker)
     writer.adapt_tempfile()
     package = package_of(_command(worker))

@@ -15,14 +15,14 @@ from .settings import Settings
 
 def nodes_of(settings: Settings) -> int:
     """Any further hosts stand by, for replacements and for `teson scale`."""
-    return min(settings.hosts.size(), settings.replicas * settings.shards)
+    return min(settings.hosts.size(), settings.replicas * settings.workers_per_replica)
 
 
 def workers_per_host(settings: Settings) -> int:
     """A replica stays on one host, unless there are more hosts than replicas."""
     nodes = nodes_of(settings)
-    together = settings.shards if settings.replicas >= nodes else 1
-    return math.ceil(settings.replicas * settings.shards / together / nodes) * together
+    together = settings.workers_per_replica if settings.replicas >= nodes else 1
+    return math.ceil(settings.replicas * settings.workers_per_replica / together / nodes) * together
 
 
 def gpu_request(settings: Settings, machines: list[Machine]) -> Request | None:

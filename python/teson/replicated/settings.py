@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -77,6 +78,13 @@ class Settings:
             if key.strip() == setting:
                 found = value.strip("\"' ")
         return found
+
+    @property
+    def workers_per_replica(self) -> int:
+        """The options may multiply the shards by a degree of context parallelism."""
+        given = re.findall(r"(?:^| )--context-parallel[= ](\d+)", " ".join(self.options))
+        degree = given[-1] if given else self.value_of("cluster.context_parallel")
+        return self.shards * (int(degree) if degree.isdecimal() and int(degree) else 1)
 
     @property
     def checkpoints(self) -> Path:

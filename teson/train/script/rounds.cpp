@@ -170,13 +170,15 @@ Result<void> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
     if (!done.contains(index) && turn++ % replicas.size() == replicas.rank())
       dealt.push_back(index);
   }
-  const auto rank = static_cast<std::size_t>(replica_.group().rank());
+  const auto place = static_cast<std::size_t>(replica_.place_in_wave());
+  // The leader runs its items alone, since they may write files.
+  const int ranks_per_item = round.kind == Round::Kind::map ? replica_.ranks_per_lane() : 1;
   for (const auto wave :
-       chunks_of(std::span(dealt), static_cast<std::size_t>(replica_.group().size()))) {
-    const Item item{.index = wave[rank < wave.size() ? rank : 0],
-                    .ranks = static_cast<int>(wave.size())};
+       chunks_of(std::span(dealt), static_cast<std::size_t>(replica_.lanes_per_wave()))) {
+    const Item item{.index = wave[place < wave.size() ? place : 0],
+                    .ranks = ranks_per_item * static_cast<int>(wave.size())};
     TESON_TRY(auto value, replica_.compute(item));
-    if (rank < wave.size()) known[item.index] = std::move(value);
+    if (replica_.group().rank() < item.ranks) known[item.index] = std::move(value);
     TESON_TRY_VOID(membership_.check());
   }
   return {};
@@ -187,7 +189,7 @@ Result<void> Rounds::load_items(const ItemValues& done, ItemValues& known) {
   const comm::Communicator& replicas = holders_.ranks();
   const auto waves = quorum::buddy_deal(quorum::choose_weights(replica_.waves(), replicas.size()));
   for (const int wave : waves[static_cast<std::size_t>(replicas.rank())]) {
-    const int lane = wave * replica_.group().size() + replica_.group().rank();
+    const int lane = wave * replica_.lanes_per_wave() + replica_.place_in_wave();
     const std::size_t end = std::min(replica_.first_item(lane + 1), replica_.round().items.size());
     for (std::size_t index = replica_.first_item(lane); index < end; ++index) {
       if (done.contains(index)) continue;

@@ -95,12 +95,12 @@ Result<std::string> ScriptReplica::compute(const Item& item) const {
 
 Result<ItemValues> ScriptReplica::compute_wave(int wave, Item first) const {
   ItemValues values;
-  first.ranks = std::min(group_.size(), lanes() - wave * group_.size());
+  first.ranks = ranks_per_lane() * std::min(lanes_per_wave(), lanes() - wave * lanes_per_wave());
   // A shard's sum arrives only in the backward pass, which frees the activations meanwhile.
   if (group_.size() > 1 && !arrays_.on_device())
     clear_pages(std::as_writable_bytes(std::span(first.gradient, round_->elements)));
   const bool has_lane = group_.rank() < first.ranks;
-  const int lane = wave * group_.size() + (has_lane ? group_.rank() : 0);
+  const int lane = wave * lanes_per_wave() + (has_lane ? place_in_wave() : 0);
   const std::size_t end = first_item(lane + 1);
   for (std::size_t index = first_item(lane); index < end; ++index) {
     Item item = first;

@@ -42,8 +42,12 @@ class ScriptReplica final : public Participant {
   /// A step has a lane for each item, up to batch.lanes. Beyond that, neighbours share one.
   int lanes() const;
   std::size_t first_item(int lane) const;
-  /// A replica computes the lanes of a wave together, one on each rank.
-  int waves() const { return ceil_div(lanes(), group_.size()); }
+  /// So many neighbouring ranks compute one lane, or one item of a `map`, together.
+  int ranks_per_lane() const { return config_.cluster.workers_per_lane(); }
+  /// A replica computes the lanes of a wave together. This rank has the one at `place_in_wave`.
+  int lanes_per_wave() const { return group_.size() / ranks_per_lane(); }
+  int place_in_wave() const { return group_.rank() / ranks_per_lane(); }
+  int waves() const { return ceil_div(lanes(), lanes_per_wave()); }
   GradientBuffer buffer() const { return {arrays_, round_->elements, 0}; }
   LaneMemory* lane_memory() const { return script_.lane_memory(); }
 

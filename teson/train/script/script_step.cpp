@@ -206,7 +206,7 @@ job::LedgerLine ScriptStep::ledger_of(const std::vector<std::vector<int>>& waves
     const auto items =
         std::span(replica_.round().items).subspan(first, replica_.first_item(lane + 1) - first);
     line.lanes.push_back({lane,
-                          replica_of[static_cast<std::size_t>(lane / replica_.group().size())],
+                          replica_of[static_cast<std::size_t>(lane / replica_.lanes_per_wave())],
                           std::ssize(items), hash64(std::as_bytes(items))});
   }
   return line;

@@ -83,7 +83,7 @@ def as_teson():
     group._native, workers.shards, workers.lanes = group, ranks, ranks
     workers.sharding = sharding.ParameterSharding(group, None, 1)
     process.current, current.Quorum = FileProcess(), lambda _: workers
-    process.current.settings["cluster.shards"] = ranks
+    process.current.shards = process.current.settings["cluster.shards"] = ranks
     adapt_gpu_libraries()
     adapt_libraries(0, is_sharded=True)
 

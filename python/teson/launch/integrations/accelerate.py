@@ -23,6 +23,7 @@ from teson.launch.runtime.call_site import caller, is_adapted
 from teson.launch.state.variables import Variable
 
 from . import trackers
+from .parallelism import translate_parallelism_config
 
 
 def adapt() -> None:
@@ -40,6 +41,7 @@ def adapt() -> None:
 
 
 def _initialize(original: Original, accelerator: Any, *others: object, **keywords: object) -> None:
+    translate_parallelism_config(keywords.pop("parallelism_config", None))
     original(accelerator, *others, **keywords)
     if not is_adapted(caller()) and process.is_main_thread() and not current.runner().is_local:
         accelerators.own[repr(turns.key_of("Accelerator"))] = accelerator

@@ -22,7 +22,7 @@ def adapt_gpu_libraries() -> None:
         # FlashAttention ignores torch's switch for deterministic algorithms.
         os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
         hooks["triton.runtime.autotuner"] = _adapt_autotuner
-    if process.current and process.current.settings["cluster.shards"] > 1:
+    if process.current and process.current.shards > 1:
         hooks["triton.runtime.jit"] = _adapt_launches
     AfterImport(hooks)
 

@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
-from teson.launch.compat import TORCH, TORCH_SHARDED, Dependency, Original
+from teson.launch.compat import SPLIT_TORCH, TORCH, TORCH_SHARDED, Dependency, Original
 from teson.launch.files.native_writes import path_to_read, write_natively
 from teson.launch.main_process.guards import plain
 from teson.launch.runtime import process
@@ -53,6 +53,13 @@ def adapt(seed: int, is_sharded: bool) -> None:
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
+    if process.current and process.current.settings["cluster.context_parallel"] > 1:
+        # The tokens are split between the blocks, so each block is a graph of its own.
+        SPLIT_TORCH.wrap("torch:compile")(
+            lambda compile_, *others, **keywords: compile_(
+                *others, **keywords | {"fullgraph": False}
+            )
+        )
 
 
 def adapt_saving() -> None:

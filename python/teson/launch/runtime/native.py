@@ -114,6 +114,8 @@ def declare(library: ctypes.CDLL) -> None:
         "all_gather": (c_char_p, c_char_p),
         "transfer": (None, c_pointer, c_size_t),
         "wait_for_transfers": (None, ctypes.c_bool),
+        "exchange_activations": (None, c_pointer, c_size_t),
+        "wait_for_activations": (None,),
         "join": (c_size_t, POINTER(Script), c_char_p, c_int64),
         "part_size": (c_uint64, c_size_t),
         "read": (None, c_size_t, c_uint64, c_pointer, c_size_t),

@@ -75,9 +75,14 @@ class Process:
         self.output.move_on(0, 0, leads=self.is_first_worker)
 
     @property
+    def shards(self) -> int:
+        """The number of workers in a replica, over which it is sharded."""
+        return int(self.settings["cluster.shards"] * self.settings["cluster.context_parallel"])
+
+    @property
     def count(self) -> int:
         """The number of workers when no replica is missing."""
-        return int(self.settings["cluster.replicas"] * self.settings["cluster.shards"])
+        return int(self.settings["cluster.replicas"] * self.shards)
 
     @property
     def has_peers(self) -> bool:

@@ -13,14 +13,20 @@ from teson.replay import finite_or_none, leave_findings
 from .gradients.flat import norm_of_gradients
 
 
-def of_item(number: int, count: int, loss: float, parameters: Iterable[torch.Tensor]) -> None:
-    """Records the loss and gradient norm of one of `count` items, right after its backward pass."""
+def of_item(
+    number: int, count: int, loss: float, parameters: Iterable[torch.Tensor] | None
+) -> None:
+    """Records the loss and gradient norm of one of `count` items, right after its backward pass.
+
+    There are no `parameters` if this worker has only a part of the item's gradient."""
     settings = process.worker().settings
     # Each lane sums a consecutive range of items.
     lanes = min(count, settings["batch.lanes"])
     lane = ((number + 1) * lanes - 1) // count
     item = {"lane": lane, "item": number, "loss": finite_or_none(loss)}
-    norm = {"gradient_norm": finite_or_none(norm_of_gradients(parameters))}
+    norm = {}
+    if parameters is not None:
+        norm["gradient_norm"] = finite_or_none(norm_of_gradients(parameters))
     key = f"item-{number}"
     leave_findings(settings, key, lanes={key: item | norm}, samples={key: item})
 

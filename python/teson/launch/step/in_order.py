@@ -45,7 +45,7 @@ class Ordering:
             return
         self.streaks[code] = self.streaks.get(code, 0) + 1
         workers = self._workers
-        slowdown = items / -(-items // workers.count)
+        slowdown = items / -(-items // workers.items_at_once)
         if self.streaks[code] != _LASTING_STEPS or slowdown == 1 or IS_FORCED:
             return
         text = (

@@ -19,7 +19,7 @@ from teson.common.encoding.arrays import MEMORY
 from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
-from teson.launch.files.open_logs import OpenLogs
+from teson.launch.files.open_logs import OpenLogs, without_logs
 from teson.launch.runtime import native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.process import (
@@ -29,6 +29,7 @@ from teson.launch.runtime.process import (
     run_exit_handlers,
 )
 from teson.launch.runtime.settings import describe_edits, source_digests
+from teson.launch.splitting import group as split_group
 from teson.launch.state.values import ValueReader, ValueWriter
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -64,7 +65,8 @@ class Quorum(Workers):
         self.device = self._open_device()
         config = process.settings
         self.replicas = config["cluster.replicas"]
-        self.shards = config["cluster.shards"]
+        self.shards = process.shards
+        self.context_parallel = config["cluster.context_parallel"]
         self.lanes = config["script.lanes"]
         self.lanes_max = config["batch.lanes"]
         self.expert_parallel = config["cluster.expert_parallel"]
@@ -77,6 +79,9 @@ class Quorum(Workers):
                 group, config["cluster.prefetch_mb"], self.expert_parallel or 1
             )
             map_large_blocks()
+        if self.context_parallel > 1:
+            rank = process.shard % self.context_parallel
+            split_group.current = split_group.SplitGroup(self._library, rank, self.context_parallel)
         self.step = self._rounds = 0
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # the tensors that are lent to the checkpoint writer
@@ -102,7 +107,8 @@ class Quorum(Workers):
         return device
 
     def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
-        self._memory.begin_step(elements, waves=-(-min(items, self.lanes_max) // self.count))
+        waves = -(-min(items, self.lanes_max) // self.items_at_once)
+        self._memory.begin_step(elements, waves)
         if self._is_gpu and not self._process.memory_advice:
             advice = gpu_memory.advice(tensors, self.device, self.shards)
             self._process.memory_advice = advice
@@ -122,6 +128,8 @@ class Quorum(Workers):
         if self.device.type == "cuda":
             arithmetic += f", {torch.cuda.get_device_name(self.device)}"
         arithmetic += f", {torch.get_num_threads()} threads"
+        if self.context_parallel > 1:
+            arithmetic += f", context parallelism {self.context_parallel}"
         if not is_deterministic():
             arithmetic += ", nondeterministic kernels"
             print("teson: --no-deterministic: audits and repeatable bits are off", file=sys.stderr)
@@ -230,7 +238,7 @@ class Quorum(Workers):
         return notes.agree("rounds_embeddings", lambda: 0 if has_begun else Version.LATEST)
 
     def first_count(self) -> int:
-        count = int(os.environ.get("TESON_CHECK") or self.count)
+        count = int(os.environ.get("TESON_CHECK") or self.items_at_once)
         if "lanes=given" in self._process.settings["script.options"]:
             count = 1
         return notes.agree("workers", lambda: 0 if self.replayed_step else count)
@@ -410,7 +418,12 @@ class Quorum(Workers):
             self._align_logs()
         if self.call:
             self.call.is_in_audit = given.is_audit
-        with self._process.output.item(given.is_audit):
+        # Of the workers that split a microbatch, only the first prints and logs.
+        is_copy = self._process.shard % self.context_parallel > 0
+        if is_copy:
+            self._logs.flush(is_repeating=True)
+        logs = without_logs(()) if is_copy else nullcontext()
+        with self._process.output.item(given.is_audit or is_copy), logs:
             result = self._round.compute(item)
         self._logs.flush(self._is_repeated)
         appends.current.end_stretch()  # No other worker has run this item.

@@ -166,7 +166,8 @@ class Workers:
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
-        self.replicas = self.shards = self.lanes = 1
+        self.replicas = self.shards = self.lanes = 1  # `shards` counts all workers of a replica.
+        self.context_parallel = 1  # the number of workers that compute each microbatch together
         self.lanes_max = LANES_DEFAULT
         self.expert_parallel: int | None = None
         self.router_bias_rate = 0.0
@@ -179,6 +180,11 @@ class Workers:
     def count(self) -> int:
         """The number of workers when no replica is missing."""
         return self.replicas * self.shards
+
+    @property
+    def items_at_once(self) -> int:
+        """The number of microbatches that keep all workers busy."""
+        return self.count // self.context_parallel
 
     def join(self, script: Script) -> ValueReader | None:
         """Joins the other workers. Returns the state to resume from, or None to start afresh."""
@@ -200,7 +206,7 @@ class Workers:
         return Version.LATEST
 
     def first_count(self) -> int:
-        """Returns how many workers the run had when it first started, or 1 under `--lanes`."""
+        """Returns the run's `items_at_once` when it first started, or 1 under `--lanes`."""
         return 1
 
     def broadcast(self, round_: Round) -> list[bytes]:

@@ -21,6 +21,7 @@ from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
+from teson.launch.splitting.items import run_split
 from teson.launch.state.attributes import unkept_attributes
 from teson.launch.state.isolation import Changes, ItemIsolation, no_changes, written_in
 from teson.launch.state.registry import StateRegistry, UncomparedState
@@ -149,7 +150,7 @@ class StepRunner:
 
         def run_item(index: int) -> T:
             with self.locally(index, step=number):
-                return function(index)
+                return self._run_item(RoundKind.accumulate, function, index)
 
         self.dealer.announce(items)
         claims = _claims(RoundKind.accumulate)
@@ -198,6 +199,12 @@ class StepRunner:
         if overlap:
             self._may_overlap = step.gradients.may_overlap
         return values
+
+    def _run_item(self, kind: RoundKind, function: Callable[[int], T], index: int) -> T:
+        if self.workers.context_parallel == 1 or kind == RoundKind.once:
+            return function(index)
+        models = self.registry.of_type(torch.nn.Module).values()
+        return run_split(partial(function, index), models, trains=kind == RoundKind.accumulate)
 
     def may_deal(self) -> bool:
         """Whether a loader that is read from here on may yield DeferredBatches."""
@@ -266,7 +273,7 @@ class StepRunner:
                 with self.locally(key, first + item.number), isolation.item() as changes:
                     value = None
                     with effects.calling(report):
-                        value = function(item.number)
+                        value = self._run_item(kind, function, item.number)
             return ValueWriter((value, changes | report), f"the value of {call}").to_bytes()
 
         def observe(number: int) -> object:
@@ -277,7 +284,7 @@ class StepRunner:
         def compute(item: Item) -> bytes:
             batch = items[item.number]
             if type(batch) is DeferredBatch:  # The workers take such items in turn.
-                batch.source.expect_every(self.workers.count, batch.position)
+                batch.source.expect_every(self.workers.items_at_once, batch.position)
             self._load_input(items, effects, item)
             if self.sharding:
                 return self.sharding.compute_wave(kind, run_item, item)
@@ -391,11 +398,12 @@ class StepRunner:
 
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
-        workers = self.workers.count
-        problem = f"{workers} workers need as many microbatches in a step, but {found}"
-        if count <= workers - self.workers.shards:
+        wanted = self.workers.items_at_once
+        who = "workers" if self.workers.context_parallel == 1 else "context-parallel groups"
+        problem = f"{wanted} {who} need as many microbatches in a step, but {found}"
+        if count <= wanted - wanted // self.workers.replicas:
             raise Refusal(problem)
-        if count < workers:
+        if count < wanted:
             print(f"warning: {problem}. Some only hold their shard", file=sys.stderr)
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:

@@ -25,6 +25,7 @@ from teson.launch.data import accelerators
 from teson.launch.data.dealing.batches import tokens_in
 from teson.launch.runtime.native import StepMetrics
 from teson.launch.runtime.process import CHECKED_EPOCH_STEPS
+from teson.launch.splitting import group as split_group
 from teson.launch.state.isolation import Changes, ItemIsolation, written_in
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import (
@@ -130,7 +131,10 @@ class TrainingStep:
             sharding.place({name: each for each, name in trainable.items()})
         sharding.check_sources(self._index.names)
         overlaps = may_overlap is not False
-        return ShardedGradients(trainable, overlaps, device, sharding.group, sharding.dispatcher)
+        degree = self._workers.context_parallel
+        return ShardedGradients(
+            trainable, overlaps, device, sharding.group, sharding.dispatcher, degree
+        )
 
     def compute(self, item: Item) -> bytes:
         """Leaves the item's gradient in `item.gradient`, and returns its serialized result.
@@ -162,12 +166,12 @@ class TrainingStep:
             count, lanes = len(self._items), self._workers.lanes_max
             total, results = sum_in_order(count, lanes, compute, self._allocate, park)
         # Each shard has added the same gradient. Their number is a power of two, so this is exact.
-        self._ordered = total.div_(shards), results
+        self._ordered = total.div_(shards // self._workers.context_parallel), results
 
     def _pass_on(self, item: Item, total: torch.Tensor, results: list[bytes]) -> bytes:
         """The first wave brings the whole sum to the round, and the other waves add zeros."""
         assert item.gradient is not None
-        if item.number < self._workers.shards:
+        if item.number < self._workers.shards // self._workers.context_parallel:
             item.gradient.flat.copy_(total)
         elif item.is_first:
             item.gradient.flat.zero_()
@@ -225,12 +229,15 @@ class TrainingStep:
                         value = self._function(item.number)
                 rows = self._sparse.indices()
                 if self._is_explained:
-                    trainable = self._registry.trainable()
+                    is_whole = self._workers.context_parallel == 1
+                    trainable = self._registry.trainable() if is_whole else None
                     findings.of_item(item.number, len(self._items), _loss([value]), trainable)
         self._earlier.end_microbatch(item, changes, unused)
         if self.gradients.changed_late:
             changes[_LATE] = self.gradients.changed_late
         totals = routed.totals() if self._experts.layers else None
+        if totals is not None and self._workers.context_parallel > 1:
+            totals[2:] = split_group.current.sum(totals[2:])  # the tokens of each expert
         result = value, changes | effects, unused, totals, rows
         return ValueWriter(result, f"the value of {self._call}").to_bytes()
 
@@ -341,7 +348,7 @@ class TrainingStep:
         self._ordered = None
         accelerators.merge(self._changes)
         vars(self).pop("_total", None)  # Its memory is freed with the last `.grad`.
-        if CHECKED_EPOCH_STEPS and self._workers.count == 1:
+        if CHECKED_EPOCH_STEPS and self._workers.items_at_once == 1:
             findings.of_step(self._workers.step, self._index.trainable())
         # The biases change only now, since an audit repeats items after the sum.
         self._experts.balance()

@@ -98,7 +98,7 @@ class Dealer:
             site = site, journal.iterations[::2] or journal.key
             epoch = journal.count + sum(journal.iterations[-1:]) if step_size else 0
         plan = Plan(
-            group=step_size or self._runner.workers.count,
+            group=step_size or self._runner.workers.items_at_once,
             decide=partial(self._decide, (site, size), epoch, not step_size),
             alone=partial(self._runner.locally, "load"),
             owned=self._owned if step_size else {},

@@ -43,7 +43,7 @@ def settle_batch(trainer: Any) -> None:
         )
     count = args.gradient_accumulation_steps
     lanes = getattr(args, "_teson_lanes", 1)
-    wanted = -(-runner.workers.count // (count // lanes))
+    wanted = -(-runner.workers.items_at_once // (count // lanes))
     runner.check_microbatches(
         count,
         f"gradient_accumulation_steps gives {count}. Start a run with --lanes {wanted} for the "

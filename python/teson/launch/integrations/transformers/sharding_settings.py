@@ -12,6 +12,7 @@ import torch
 
 from teson.launch import Refusal, Unsupported
 from teson.launch.compat import ARGUMENTS
+from teson.launch.integrations.parallelism import translate_parallelism_config
 from teson.launch.runtime import process
 
 # These DeepSpeed keys set an argument of the Trainer, unless their value is "auto".
@@ -41,6 +42,8 @@ def adapt() -> None:
             _translate_fsdp(
                 args, {k.removeprefix("fsdp_"): v for k, v in _flat(_loaded(args.fsdp_config))}
             )
+        translate_parallelism_config(args.parallelism_config)
+        args.parallelism_config = None
         for name in ("ACCELERATE_USE_FSDP", "ACCELERATE_USE_DEEPSPEED"):
             os.environ.pop(name, None)
         original(args)
@@ -104,7 +107,8 @@ def _announce(args: Any, what: str, notes: list[str]) -> None:
     args._teson_translated = True
     if args.bf16 or args.fp16:
         notes.append("trainable weights are kept in fp32")
-    if (shards := process.worker().settings["cluster.shards"]) == 1:
+    shards = process.worker().settings["cluster.shards"]
+    if process.worker().shards == 1:
         notes.append("each worker holds the whole model, so give --shards N to shard it")
     print("; ".join([f"teson: --shards {shards} takes the place of the Trainer's {what}", *notes]))
 

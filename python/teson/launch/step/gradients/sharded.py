@@ -50,7 +50,9 @@ class ShardedGradients(FlatGradients):
         device: torch.device,
         group: ShardGroup,
         dispatcher: ShardedDispatcher,
+        context_parallel: int = 1,
     ) -> None:
+        self._context_parallel = context_parallel
         self._group = group
         self._dispatcher = dispatcher
         self._experts = dispatcher.sliced_weights()
@@ -139,6 +141,9 @@ class ShardedGradients(FlatGradients):
             if not is_ordinary(gradient) or gradient.device != self._device:
                 gradient = full_tensor(gradient.detach()).to_dense().to(self._device)
             gradient = gradient.reshape(-1).data  # It holds no other tensor alive.
+            # See splitting/split_tensor.py. Dividing each wave's sum would round by the shards.
+            if self._context_parallel > 1:
+                gradient = gradient / self._context_parallel
         self._own[index] = gradient
         self._new_elements += gradient.numel()
 

@@ -1,0 +1,215 @@
+"""Trains small models of transformers in a hand-written loop, for context parallelism.
+
+Arguments: an output file, and the names of cases. The file gets each case's values and weights.
+"""
+
+import os
+import sys
+
+import torch
+import transformers
+from torch.nn import functional
+
+import teson
+
+job = teson.join()
+STEPS = int(os.environ.get("STEPS", "2"))
+SIZES = {"hidden_size": 32, "intermediate_size": 40, "num_hidden_layers": 2, "head_dim": 6}
+SIZES |= {"vocab_size": 67, "num_attention_heads": 8, "num_key_value_heads": 4}
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+BACKEND = os.environ.get("BACKEND")
+ONE_LENGTH = "ONE_LENGTH" in os.environ
+CASES = {}
+
+
+def build(kind="llama", **settings):
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(kind, **SIZES | settings, initializer_range=0.1)
+    return transformers.AutoModelForCausalLM.from_config(config).train()
+
+
+def standard(model, ids):
+    return model(input_ids=ids, labels=ids).loss
+
+
+def case(make=build):
+    """Registers a function that takes the model and tokens, and returns the loss."""
+    return lambda function: CASES.setdefault(function.__name__, (make, function))
+
+
+def checkpointed(model, is_reentrant=False):
+    model.gradient_checkpointing_enable({"use_reentrant": is_reentrant})
+    return model
+
+
+def with_lora():
+    import peft
+
+    config = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False)
+    return peft.get_peft_model(checkpointed(build()), config)
+
+
+def with_hook(register):
+    model = build()
+    register(model.model.layers[1].mlp.up_proj)
+    return model
+
+
+def with_mlp(function):
+    """Returns a model whose MLPs end with `function`, which also gets a parameter of zeros."""
+
+    class Mlp(torch.nn.Linear):
+        def forward(self, hidden):
+            return function(super().forward(hidden), self.zeros)
+
+    model = build()
+    for layer in model.model.layers:
+        layer.mlp = Mlp(32, 32)
+        layer.mlp.zeros = torch.nn.Parameter(torch.zeros(32))
+    return model
+
+
+WINDOW = {"use_sliding_window": True, "sliding_window": 3, "max_window_layers": 1}
+MODELS = {
+    "llama": build,
+    "eager": lambda: build(attn_implementation="eager", tie_word_embeddings=True),
+    "window": lambda: checkpointed(build("qwen3", **WINDOW)),
+    "reentrant": lambda: checkpointed(build(), is_reentrant=True),
+    "softcap": lambda: build("gemma2", attn_implementation="eager", final_logit_softcapping=2.0),
+    "experts": lambda: build("qwen3_moe", output_router_logits=True, **EXPERTS),
+    "lora": with_lora,
+    "dropout": lambda: checkpointed(build(attention_dropout=0.3)),
+    # The following models are refused.
+    "one_head": lambda: build(num_key_value_heads=1),
+    "convolution": lambda: build("lfm2", full_attn_idxs=[0]),
+    "looping_experts": lambda: build("qwen3_moe", experts_implementation="eager", **EXPERTS),
+    "zero_shift": lambda: with_mlp(lambda hidden, zeros: hidden + zeros * hidden.roll(1, 1)),
+    "late_positions": lambda: with_mlp(lambda x, _: x * (torch.arange(x.size(1)) < 999)[:, None]),
+    "drop_path": lambda: with_mlp(lambda hidden, _: hidden * torch.rand(len(hidden), 1, 1)),
+    "by_length": lambda: with_mlp(lambda hidden, _: hidden * hidden.size(1)),
+    "module_hook": lambda: with_hook(lambda x: x.register_forward_hook(lambda *_: None)),
+    "parameter_hook": lambda: with_hook(lambda x: x.weight.register_hook(torch.sign)),
+}
+CASES |= {name: (make, standard) for name, make in MODELS.items()}
+
+
+@case()
+def padding(model, ids):
+    mask = torch.ones_like(ids)
+    mask[0, :2] = mask[1, ids.size(1) // 2 :] = 0
+    labels = ids.masked_fill(mask * mask.roll(1, 1) == 0, -100)
+    return model(input_ids=ids, attention_mask=mask, labels=labels).loss
+
+
+@case()
+def packing(model, ids):
+    ids = ids.view(1, -1)
+    positions = torch.arange(ids.size(1))[None] % 5
+    return model(input_ids=ids, position_ids=positions, labels=ids, use_cache=False).loss
+
+
+@case()
+def autocast(model, ids):
+    with torch.autocast("cpu"):
+        return standard(model, ids)
+
+
+@case()
+def own_loss(model, ids):
+    """It reads every output, changes the logits in place, and uses a block's weight."""
+    output = model(input_ids=ids, output_hidden_states=True)
+    output.logits[:, 1::2] *= 0.5
+    loss = functional.cross_entropy(output.logits.transpose(1, 2), ids.flip(1))
+    loss += sum(each.cumsum(1).square().mean() for each in output.hidden_states) / 100
+    return loss + model.model.layers[0].mlp.up_proj.weight.square().mean()
+
+
+@case()
+def block_hook(model, ids):
+    with model.model.layers[0].register_forward_hook(lambda _, __, output: output.flip(1)):
+        return standard(model, ids)
+
+
+@case()
+def adversarial(model, ids):
+    embeddings = model.get_input_embeddings()(ids)
+    (gradient,) = torch.autograd.grad(model(inputs_embeds=embeddings, labels=ids).loss, embeddings)
+    return model(inputs_embeds=embeddings + gradient, labels=ids).loss
+
+
+@case()
+def prefix_cache(model, ids):
+    cache = model(input_ids=ids[:, :-2], use_cache=True).cache
+    return model(input_ids=ids[:, -2:], labels=ids[:, -2:], cache=cache).loss
+
+
+@case()
+def default_cache(model, ids):
+    cache = model(input_ids=ids[:, :-2]).cache
+    return model(input_ids=ids[:, -2:], labels=ids[:, -2:], cache=cache).loss
+
+
+@case(MODELS["eager"])
+def attentions(model, ids):
+    return model(input_ids=ids, output_attentions=True).attentions[0].square().sum()
+
+
+@case()
+def parameter_gradient(model, ids):
+    return torch.autograd.grad(standard(model, ids), model.lm_head.weight)[0].sum()
+
+
+@case()
+def other_data(model, ids):
+    noise = torch.tensor(list(os.urandom(ids.size(1))))
+    return standard(model, (ids + noise) % 67)
+
+
+def count_exchanges(graph, examples):
+    print("compiled exchanges:", graph.print_readable(print_output=False).count("teson.exchange"))
+    return torch._dynamo.lookup_backend(BACKEND)(graph, examples)
+
+
+def train(name):
+    make, loss_of = CASES[name]
+    model = job.shard(make().to(job.device))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    values = []
+    job.keep(model=model, optimizer=optimizer, values=values)
+    options = {"backend": count_exchanges, "fullgraph": True, "dynamic": not ONE_LENGTH}
+    forward = torch.compile(model, **options) if BACKEND else model
+
+    def backward(ids):
+        try:
+            loss = loss_of(forward, ids.to(job.device))
+        except teson.launch.Refusal as refusal:  # One job then shows all refusals.
+            return str(refusal)
+        print(f"microbatch of {ids.size(1)} in {name}")
+        loss.backward()
+        return loss.item()
+
+    @torch.no_grad()
+    def evaluate(ids):
+        ids = ids.to(job.device)
+        output = model.eval()(input_ids=ids, labels=ids)
+        tokens = model.generate(input_ids=ids, max_new_tokens=2, do_sample=False)
+        return output.loss, output.logits, tokens
+
+    for step in job.steps(range(STEPS)):
+        generator = torch.Generator().manual_seed(step)
+        lengths = (23 + step, 12, 5 if "cache" in name else 3)
+        lengths = (23,) * 3 if ONE_LENGTH else lengths
+        batches = [torch.randint(3, 67, (2, length), generator=generator) for length in lengths]
+        values += job.accumulate(backward, batches)
+        if isinstance(values[0], str):
+            return values[0]
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+    evaluated = job.map(evaluate, [torch.arange(3, 17)[None], torch.arange(20, 29)[None]])
+    evaluated = [[each.cpu() for each in tensors] for tensors in evaluated]
+    return values, evaluated, {name: each.cpu() for name, each in model.state_dict().items()}
+
+
+results = {name: train(name) for name in sys.argv[2:]}
+job.once(lambda: torch.save(results, sys.argv[1]))

@@ -119,6 +119,12 @@ def test_a_forgotten_best_score_stops_the_job_before_the_best_model_is_lost(case
 
 
 @pytest.mark.soak
+def test_a_script_that_knows_its_score_may_improve_right_after_a_plateau(case):
+    expect(start(case, CARELESS, "knows_its_score", BEST=0, KILL=34), 0, plain_result(case))
+    assert step_in(case.folder / "out/best.pt") == 40
+
+
+@pytest.mark.soak
 def test_a_model_that_still_improves_is_replaced_with_a_backup(case, other_mount):
     run = start(case, CARELESS, "none", BEST=40, KILL=34, OUT=other_mount)
     expect(run, 0, "that it has not loaded", plain_result(case))

@@ -25,9 +25,11 @@ if habit == "is_uneven":
 
 
 def load():
+    global best
     if habit in ("only_exports", "reads_a_database") or not (out / "last.pt").exists():
         return 0
-    step, weights, state = torch.load(out / "last.pt")
+    step, weights, state, *scores = torch.load(out / "last.pt")
+    best = min([best, *scores])
     net.load_state_dict(weights)
     optimizer.load_state_dict(state)
     return step
@@ -37,7 +39,8 @@ def save(step, name="last.pt"):
     if rank == 0 and habit == "only_exports":
         torch.save(net.state_dict(), out / name)
     elif rank == 0:
-        torch.save([step, net.state_dict(), optimizer.state_dict()], out / name)
+        scores = [float(best)] if habit == "knows_its_score" else []
+        torch.save([step, net.state_dict(), optimizer.state_dict(), *scores], out / name)
 
 
 @contextlib.contextmanager
@@ -77,6 +80,8 @@ def end_epoch(step):
     with averaged_weights() if habit == "saves_an_average" else contextlib.nullcontext():
         save(step)
     error = abs(step - int(os.environ.get("BEST", 0)))
+    if habit == "knows_its_score":  # It improves again after a plateau.
+        error = {10: 3, 20: 2, 30: 4, 40: 1}[step]
     if "BEST" in os.environ and error < best:
         best = error
         save(step, "best.pt")

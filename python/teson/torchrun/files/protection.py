@@ -22,6 +22,7 @@ from teson.common.file_events import Change, FileEvent, holds_data, is_muted
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
 from teson.torchrun.files.mounts import mount_of
+from teson.torchrun.files.scores import may_hold_score
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Topic, Verdict
 from teson.torchrun.snapshots.files import remove
@@ -95,6 +96,10 @@ class LoadedFiles:
 
     def has_any_in(self, places: Iterable[str]) -> bool:
         return not self._paths.isdisjoint(places)
+
+    def written_since(self, time_ns: int) -> list[Path]:
+        files = filter(Path.is_file, map(Path, self._paths))
+        return [each for each in files if each.stat().st_mtime_ns >= time_ns]
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and not arguments[2] & os.O_WRONLY:
@@ -333,9 +338,11 @@ class Protection:
             return
         resumed = self._resumed_save()
         if resumed and has_forgotten_score(written, resumed["step"], step):
-            self._stop_before(
-                file, "the script had ceased to write it. Save the best score in the checkpoint"
-            )
+            # A script that knows its score may also improve on it at the first occasion.
+            if not may_hold_score(self.loaded.written_since(self._link.job.past["run_began_ns"])):
+                self._stop_before(
+                    file, "the script had ceased to write it. Save the best score in the checkpoint"
+                )
         try:
             self._keep_unloaded(file, change)
         except FileNotFoundError:  # Another rank was first.

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from teson.common.cache import make_private_folder
 from teson.program import config_value, run_folder
 from teson.training import keywords
 
@@ -99,7 +100,7 @@ class Records:
     def _store(self, dataset: Any, name: str) -> str:
         kept = pathlib.Path(os.path.abspath(run_folder(self._config)), FOLDER, name)
         path = pathlib.Path(self._scratch, name) if self._scratch else kept
-        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        make_private_folder(path.parent)
         unfinished = path.with_suffix(f".tmp-{os.getpid()}")
         try:
             with unfinished.open("w", encoding="utf-8", errors="backslashreplace") as file:

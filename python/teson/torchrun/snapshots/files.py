@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from teson.common.cache import make_private_folder
 from teson.common.cgroups import memory_cgroups, sum_in
 from teson.common.replacing import write_json
 from teson.torchrun.files.mounts import mount_of
@@ -82,7 +83,7 @@ class Part:
         The snapshot is valid only while the paths in `needs` exist.
         """
         checksums = {}
-        snapshot.mkdir(0o700, parents=True, exist_ok=True)  # It may lie outside the run folder.
+        make_private_folder(snapshot)  # It may lie outside the run folder.
         while self._files:
             name, file = self._files.popitem()
             source = Path(f"/proc/self/fd/{file.fileno()}")

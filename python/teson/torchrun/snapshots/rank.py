@@ -12,6 +12,7 @@ from collections import deque
 from pathlib import Path
 from typing import Any, Callable
 
+from teson.common.cache import make_private_folder
 from teson.common.file_events import is_muted, muted
 from teson.torchrun import messages, sampling
 from teson.torchrun.link import Claim, Link
@@ -131,7 +132,7 @@ class Snapshots:
             # The data loaders need shared memory too.
             room = files.free_memory() / 2
             place = files.MEMORY if 0 < order["node_bytes"] < room else Path(order["path"])
-            place.mkdir(0o700, parents=True, exist_ok=True)
+            make_private_folder(place)
             prefix = files.staging_prefix(link.job.kept)
             staged = Path(tempfile.mkdtemp(prefix=prefix, dir=place))
             save(staged)

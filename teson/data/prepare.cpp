@@ -239,6 +239,27 @@ Result<void> check_same_corpus(const PrepareOptions& options, const std::vector<
                   damage.empty() ? "" : fmt::format("It is damaged, too ({}). ", damage)));
 }
 
+/// An earlier release, or a run that had begun, may have prepared records that lose a part of their
+/// meaning. So the sources of a corpus with unused fields are read once more, for their errors.
+Result<void> refuse_losses(const PrepareOptions& options, const std::vector<Source>& sources,
+                           const PreparedCorpus& corpus) {
+  const auto names_unused_field = [](const Findings::Note& note) {
+    return note.text.find("not used: ") != std::string::npos ||
+           note.text.find("' is read, not ") != std::string::npos;
+  };
+  if (!options.corpus.refuses_losses ||
+      std::ranges::none_of(corpus.manifest().findings.notes, names_unused_field))
+    return {};
+  const fs::path checked = options.folder / "checked";
+  const std::string identity = corpus.manifest().settings + corpus.fingerprint();
+  if (read_file(checked).value_or("") == identity) return {};
+  Findings findings;
+  TESON_TRY_VOID(read_documents(
+      options.corpus, sources, [](std::string_view) { return Result<void>(); }, {}, &findings));
+  (void)write_file_atomic(checked, identity);  // The folder may be read-only.
+  return {};
+}
+
 }  // namespace
 
 std::string_view to_string(PrepareStage stage) {
@@ -253,7 +274,10 @@ Result<PreparedCorpus> prepare(const PrepareOptions& asked, const PrepareProgres
   TESON_TRY(std::vector<Source> sources, list_sources(options.corpus));
   const Settings settings = settings_of(options);
   TESON_TRY(auto found, find_prepared(options, sources, settings, stages));
-  if (found.corpus) return std::move(*found.corpus);
+  if (found.corpus) {
+    TESON_TRY_VOID(refuse_losses(options, sources, *found.corpus));
+    return std::move(*found.corpus);
+  }
   TESON_TRY_VOID(job::make_own_folder(options.folder));
   TESON_TRY(const FolderLock preparing,
             FolderLock::exclusive(options.folder / prepare_lock_file, stop,

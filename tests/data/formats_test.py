@@ -379,6 +379,18 @@ def test_a_record_that_would_lose_its_meaning_is_refused(case):
     assert "warning" not in prepare(case, corpus, ignored)[1]
 
 
+def test_a_new_run_does_not_take_over_a_shared_corpus_with_lossy_records(case):
+    record = {"question": "Which is a planet?", "choices": ["Sun", "Mars"], "answer": 1}
+    records = [record | {"question": f"{n}: which is a planet?"} for n in range(50)]
+    corpus = write_lines(case.folder / "a.jsonl", records)
+    shared = {"data.prepared": str(case.folder / "shared")}
+    (begun := case.folder / "runs/run/metrics.jsonl").parent.mkdir(parents=True)
+    begun.write_text("{}\n")
+    assert "warning" in prepare(case, corpus, shared)[1]
+    begun.unlink()
+    says(refusal(case, corpus, shared), "'choices' would not be learned")
+
+
 def test_fields_that_only_describe_a_record_are_left_out(case):
     question = "What is the capital of France?"
     record = {"messages": turns(question, "Paris"), "prompt": question, "id": "7f3a", "score": 4.5}

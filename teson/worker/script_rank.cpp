@@ -39,7 +39,9 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
   train::Links& links = *process_.links;
   train::StartingPoint& start = process_.start;
   TESON_TRY_VOID(links.compare_engines(parts.execution_class));
-  replica_.emplace(config(), links.group(), parts.arrays, parts.script);
+  const bool crosses_hosts = order().socket_folder.empty() && World::current() == nullptr;
+  replica_.emplace(config(), links.group(), parts.arrays, parts.script,
+                   crosses_hosts ? net::Cipher(process_.secret) : net::Cipher());
   clean_up_ = parts.clean_up;
   process_.origin.parameters = parts.parameters;
   process_.origin.execution_class = parts.execution_class;

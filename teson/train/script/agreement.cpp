@@ -70,11 +70,14 @@ Error divergence(const Claims& own, const Claims& leaders, std::int64_t step, bo
 }
 
 // The ranks of a replica have one state between them, so only their claims can differ.
-Result<void> expect_agreement_within(const Group& group, const Round& round, std::int64_t step) {
+Result<void> expect_agreement_within(const Holders& holders, const Round& round,
+                                     std::int64_t step) {
+  const Group& group = holders.group();
   TESON_TRY(const auto digests, group.all_gather(claims_digest(round)));
   if (std::ranges::count(digests, digests.front()) == std::ssize(digests)) return {};
-  TESON_TRY(const auto texts, group.gather_texts(all_claims(round)));
-  return group.agree(expect_claims(round, texts.front(), step));
+  TESON_TRY(const auto texts, group.gather_texts(holders.cipher().encrypt(all_claims(round))));
+  TESON_TRY(const Claims first, holders.cipher().decrypt(texts.front()));
+  return group.agree(expect_claims(round, first, step));
 }
 
 }  // namespace
@@ -114,7 +117,7 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
 
 Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
                               std::int64_t step) {
-  TESON_TRY_VOID(expect_agreement_within(holders.group(), round, step));
+  TESON_TRY_VOID(expect_agreement_within(holders, round, step));
   const RoundHeader own{claims_digest(round), hash64(digests)};
   TESON_TRY(const auto headers, holders.gather(own));
   if (std::ranges::count(headers, own) == std::ssize(headers)) return {};
@@ -123,11 +126,12 @@ Result<void> expect_agreement(Holders& holders, const Round& round, const Claims
   if (same_claims && is_memory_fault(holders, headers, step)) return {};
 
   TESON_TRY(const auto texts,
-            holders.group().texts_from_leaders(holders.ranks(), all_claims(round) + digests));
+            holders.group().texts_from_leaders(
+                holders.ranks(), holders.cipher().encrypt(all_claims(round) + digests)));
   const auto leader = static_cast<std::size_t>(holders.leader());
   if (own == headers[leader]) return fail(ErrorKind::aborted, "another worker has diverged");
-  Error error =
-      divergence(all_claims(round) + digests, texts[leader], step, same_claims && step > 0);
+  TESON_TRY(const Claims leaders, holders.cipher().decrypt(texts[leader]));
+  Error error = divergence(all_claims(round) + digests, leaders, step, same_claims && step > 0);
   // With other tensors it may already have added wrong gradients.
   if (own.tensors == headers[leader].tensors &&
       holders.joined_at(holders.ranks().rank()) > holders.joined_at(holders.leader()))

@@ -79,6 +79,12 @@ Result<bool> CatchUp::connect() {
   return !std::ranges::all_of(followers, [](const auto& each) { return each.next.has_value(); });
 }
 
+void CatchUp::add(FeedRecord record) {
+  record.head.nonce = replica_.cipher().fresh_nonce();
+  record.apply(replica_.cipher());
+  feed_.add(std::move(record), progress());
+}
+
 Result<void> CatchUp::log(const Values& values) {
   if (!feed_.is_open()) return {};
   const Round& round = replica_.round();
@@ -91,7 +97,7 @@ Result<void> CatchUp::log(const Values& values) {
   }
   if (round.is_committed() && is_witness_due()) due_ = Due::state;
   record.text = net::encode(logged);
-  feed_.add(std::move(record), progress());
+  add(std::move(record));
   return {};
 }
 
@@ -101,7 +107,7 @@ Result<void> CatchUp::log_boundary() {
   if (std::exchange(due_, Due::nothing) == Due::state) {
     TESON_TRY(record.text, replica_.fingerprint());
   }
-  feed_.add(std::move(record), progress());
+  add(std::move(record));
   return {};
 }
 
@@ -114,7 +120,7 @@ Result<bool> CatchUp::serve(const RoundLog& rounds) {
                                    .counters = counters(),
                                    .rounds = rounds.passed()}};
       TESON_TRY_VOID(replica_.save([&](auto bytes) { return snapshot.allocate(bytes).data(); }));
-      feed_.add(std::move(snapshot), progress());
+      add(std::move(snapshot));
       due_ = Due::gradient;
     }
   }
@@ -178,6 +184,7 @@ Result<void> CatchUp::receive() {
     if (record.head.kind != FeedRecord::Kind::admission)
       place_ = {quorum::instance_of(holders_.whole_order().record, leader_),
                 record.head.number + 1};
+    record.apply(replica_.cipher());
     received_.push_back(std::move(record));
   }
   return {};

@@ -65,6 +65,7 @@ class CatchUp {
   Result<void> expect_same(const Result<Claims>& own, const Claims& leaders) const;
   Result<void> receive();
   FeedRecord take();
+  void add(FeedRecord record);
   Result<bool> should_admit();
   OnProgress progress() const;
   StateCounters& counters() const { return replica_.state(); }

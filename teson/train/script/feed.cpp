@@ -1,6 +1,7 @@
 #include "teson/train/script/feed.h"
 
 #include <algorithm>
+#include <array>
 #include <utility>
 
 #include "teson/base/hash.h"
@@ -36,6 +37,11 @@ std::span<std::byte> FeedRecord::allocate(std::size_t bytes) {
 
 std::span<std::byte> FeedRecord::data() const {
   return {reinterpret_cast<std::byte*>(memory.get()), head.data_bytes};
+}
+
+void FeedRecord::apply(const net::Cipher& cipher) {
+  const auto state = head.kind == Kind::snapshot ? data() : std::span<std::byte>();
+  cipher.apply(head.nonce, std::array{std::as_writable_bytes(std::span(text)), state});
 }
 
 Result<FeedRecord> receive_record(comm::Communicator& link, int leader,

@@ -13,6 +13,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 #include "teson/comm/communicator.h"
+#include "teson/net/cipher.h"
 #include "teson/train/script/script.h"
 #include "teson/train/state/training_state.h"
 
@@ -32,6 +33,7 @@ struct FeedRecord {
     StateCounters counters{};  ///< after it
     std::uint64_t rounds = 0;  ///< of a snapshot: RoundLog::passed
     std::uint64_t text_bytes = 0, data_bytes = 0, digest = 0;
+    net::Cipher::Nonce nonce{};
   } head;
   std::string text{};
   std::shared_ptr<float[]> memory{};
@@ -39,6 +41,8 @@ struct FeedRecord {
   /// Makes room for the data, whose contents are undefined.
   std::span<std::byte> allocate(std::size_t bytes);
   std::span<std::byte> data() const;
+  /// Encrypts or decrypts all but a gradient, under the head's nonce.
+  void apply(const net::Cipher& cipher);
 };
 
 /// What a follower tells its leader at each boundary, and once more when it is admitted.

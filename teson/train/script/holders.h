@@ -47,6 +47,7 @@ class Holders {
   const Column& column() const { return column_; }
   comm::Communicator& ranks() const { return *column_.communicator; }
   const Group& group() const { return replica_.group(); }
+  const net::Cipher& cipher() const { return replica_.cipher(); }
   /// A collective: by holder, the value of its first rank.
   template <typename T>
   Result<std::vector<T>> gather(const T& own) const {

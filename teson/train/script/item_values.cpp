@@ -9,10 +9,10 @@ namespace {
 
 using SizesOfItems = std::map<std::uint64_t, std::uint64_t>;
 
-Result<ItemValues> merge_items(std::vector<std::string> texts) {
+Result<ItemValues> merge_items(const net::Cipher& cipher, std::vector<std::string> texts) {
   ItemValues all;
   for (std::string& text : texts) {
-    TESON_TRY(auto some, unpack_items(std::move(text)));
+    TESON_TRY(auto some, cipher.decrypt(std::move(text)).and_then(unpack_items));
     all.merge(some);
   }
   return all;
@@ -60,13 +60,17 @@ Result<ItemValues> unpack_items(std::string text) {
 }
 
 Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
-                                const ItemValues& own, const OnProgress& on_progress) {
-  std::string text = pack_items(own);
+                                const net::Cipher& cipher, const ItemValues& own,
+                                const OnProgress& on_progress) {
+  const auto merge = [&cipher](std::vector<std::string> texts) {
+    return merge_items(cipher, std::move(texts));
+  };
+  std::string text = cipher.encrypt(pack_items(own));
   if (group.size() > 1) {
-    TESON_TRY(const auto of_group, group.gather_texts(text).and_then(merge_items));
-    text = pack_items(of_group);
+    TESON_TRY(const auto of_group, group.gather_texts(text).and_then(merge));
+    text = cipher.encrypt(pack_items(of_group));
   }
-  return group.texts_from_leaders(column, std::move(text), on_progress).and_then(merge_items);
+  return group.texts_from_leaders(column, std::move(text), on_progress).and_then(merge);
 }
 
 Result<Values> in_order(ItemValues all, std::size_t count) {

@@ -5,6 +5,7 @@
 #include <map>
 #include <string>
 
+#include "teson/net/cipher.h"
 #include "teson/train/group.h"
 #include "teson/train/script/script.h"
 
@@ -21,7 +22,8 @@ Result<ItemValues> unpack_items(std::string text);
 /// A collective of all groups that `column` connects: everybody's values. Of several values for one
 /// item, the first counts.
 Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
-                                const ItemValues& own, const OnProgress& on_progress);
+                                const net::Cipher& cipher, const ItemValues& own,
+                                const OnProgress& on_progress);
 
 /// There must be one for each of `count` items.
 Result<Values> in_order(ItemValues all, std::size_t count);

@@ -23,7 +23,7 @@ void RoundLog::add(Entry entry) {
 }
 
 Result<void> RoundLog::reconcile(const Group& group, comm::Communicator& column,
-                                 const OnProgress& on_progress) {
+                                 const net::Cipher& cipher, const OnProgress& on_progress) {
   const std::uint64_t own_end = first_ + entries_.size();
   TESON_TRY(const auto ends, group.from_leaders(column, own_end));
   const std::uint64_t from = std::ranges::min(ends);
@@ -37,8 +37,10 @@ Result<void> RoundLog::reconcile(const Group& group, comm::Communicator& column,
     for (const Entry& entry : std::span(entries_).last(held))
       missed.emplace_back(entry.claims, *entry.values);
   }
-  TESON_TRY(const auto texts, group.texts_from_leaders(column, net::encode(missed), on_progress));
-  TESON_TRY(missed, net::decode<decltype(missed)>(texts[static_cast<std::size_t>(rank)]));
+  TESON_TRY(auto texts,
+            group.texts_from_leaders(column, cipher.encrypt(net::encode(missed)), on_progress));
+  TESON_TRY(const auto text, cipher.decrypt(std::move(texts[static_cast<std::size_t>(rank)])));
+  TESON_TRY(missed, net::decode<decltype(missed)>(text));
   for (auto& [claims, values] : std::span(missed).subspan(held))
     entries_.push_back({claims, share(std::move(values))});
   return {};

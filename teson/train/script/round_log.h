@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "teson/base/error.h"
+#include "teson/net/cipher.h"
 #include "teson/train/group.h"
 #include "teson/train/script/script.h"
 
@@ -37,7 +38,7 @@ class RoundLog {
   void add(Entry entry);
 
   /// A collective of workers at the same step: all get the rounds that any of them has.
-  Result<void> reconcile(const Group& group, comm::Communicator& column,
+  Result<void> reconcile(const Group& group, comm::Communicator& column, const net::Cipher& cipher,
                          const OnProgress& on_progress);
 
  private:

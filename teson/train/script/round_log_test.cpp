@@ -29,7 +29,8 @@ Values replay_all(RoundLog& log) {
 
 void reconcile_all(std::array<RoundLog, 3>& logs) {
   comm::test::TestGroup(3).run(1, [&](comm::Communicator& ranks) {
-    EXPECT_TRUE(logs.at(static_cast<std::size_t>(ranks.rank())).reconcile(Group(), ranks, {}));
+    EXPECT_TRUE(logs.at(static_cast<std::size_t>(ranks.rank()))
+                    .reconcile(Group(), ranks, net::Cipher("a secret"), {}));
   });
 }
 

@@ -80,8 +80,8 @@ Result<void> Rounds::begin_epoch(bool was_learner) {
   if (options_.events.entered) options_.events.entered(holders_.epoch().epoch, was_learner);
   TESON_TRY_VOID(holders_.meet());
   if (!holders_.has_learners()) catch_up_.close();
-  TESON_TRY_VOID(
-      log_.reconcile(replica_.group(), holders_.ranks(), [this] { membership_.add_progress(); }));
+  TESON_TRY_VOID(log_.reconcile(replica_.group(), holders_.ranks(), replica_.cipher(),
+                                [this] { membership_.add_progress(); }));
   return step_.begin_epoch();
 }
 
@@ -132,7 +132,7 @@ Result<SharedValues> Rounds::map(ItemValues& known) {
   // holder too, and would need the whole log.
   if (stepped_at_) log_.reset(log_.passed());
   const auto gather = [this](const ItemValues& own) {
-    return gather_items(replica_.group(), holders_.ranks(), own,
+    return gather_items(replica_.group(), holders_.ranks(), replica_.cipher(), own,
                         [this] { membership_.add_progress(); });
   };
   ItemValues all;

@@ -21,9 +21,10 @@ namespace teson::train {
 /// into the script, so that the lighthouse knows when the script's code runs.
 class ScriptReplica final : public Participant {
  public:
-  /// The arguments outlive it.
-  ScriptReplica(const job::Config& config, const Group& group, Arrays& arrays, Script& script)
-      : config_(config), group_(group), arrays_(arrays), script_(script) {}
+  /// The references outlive it.
+  ScriptReplica(const job::Config& config, const Group& group, Arrays& arrays, Script& script,
+                const net::Cipher& cipher = {})
+      : config_(config), group_(group), arrays_(arrays), script_(script), cipher_(cipher) {}
 
   /// Takes the counters from a checkpoint, and returns what Script::save has written to it.
   Result<SavedState> load(checkpoint::Reader checkpoint);
@@ -62,6 +63,9 @@ class ScriptReplica final : public Participant {
   Result<void> save(const Script::Allocate& allocate) const;
   Result<std::string> weights_sha256() const;
 
+  /// Hides what the workers exchange besides gradients: the script's values, state and code.
+  const net::Cipher& cipher() const { return cipher_; }
+
   const job::Config& config() const override { return config_; }
   const Group& group() const override { return group_; }
   Arrays& arrays() const override { return arrays_; }
@@ -80,6 +84,7 @@ class ScriptReplica final : public Participant {
   const Group& group_;
   Arrays& arrays_;
   Script& script_;
+  const net::Cipher cipher_;
   Membership* membership_ = nullptr;
   mutable TrainingState state_;  ///< without arrays
   const Round* round_ = nullptr;

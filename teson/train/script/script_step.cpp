@@ -108,8 +108,8 @@ Result<quorum::Outcome> ScriptStep::commit() {
   replica_.set_in_script(false);
   options_.inject(step, job::FaultPhase::reduce);
   TESON_TRY_VOID(replica_.group().agree(reduce()));
-  TESON_TRY(auto all, gather_items(replica_.group(), holders_.ranks(), own_values_,
-                                   [this] { membership_.add_progress(); }));
+  TESON_TRY(auto all, gather_items(replica_.group(), holders_.ranks(), replica_.cipher(),
+                                   own_values_, [this] { membership_.add_progress(); }));
   TESON_TRY(values_, in_order(std::move(all), replica_.round().items.size()));
   ledger_ = ledger_of(waves);
   return vote(reducer_->digest(), compute_time);

@@ -27,9 +27,11 @@ inline CLI::Option* add_cluster_options(CLI::App& command,
     return command.add_option(name, value, help)->allow_extra_args(false)->needs(on);
   };
   add("--image", pods->image, "Container image with Tesón installed");
-  add("--claim", pods->claim,
-      "PersistentVolumeClaim to mount as every pod's working directory. Without one, "
-      "checkpoints are lost with the pods");
+  add("--claim", pods->claim, "PersistentVolumeClaim to mount as every pod's working directory");
+  command
+      .add_flag("--no-claim", pods->needs_no_claim,
+                "Start without a volume, although the pods' files are lost with them")
+      ->needs(on);
   add("--limits", pods->limits, "Resource limits per pod, such as memory=400Gi,rdma/hca=8")
       ->delimiter(',');
   add("--gpu-resource", pods->gpu_resource,

@@ -56,7 +56,8 @@ constexpr std::pair<const char*, const char*> headings[] = {
      "--standalone --rdzv-backend --rdzv-endpoint --rdzv-id --node-rank --master-addr "
      "--master-port --rdzv-conf --local-addr "},
     {"Kubernetes",
-     "--on --image --claim --limits --gpu-resource --toleration --node-selector --volume --secret "
+     "--on --image --claim --no-claim --limits --gpu-resource --toleration --node-selector "
+     "--volume --secret "
      "--group --print "},
     {"Output and monitoring",
      "--role --log-dir --redirects --tee --local-ranks-filter --on-event --prometheus "},

@@ -2,15 +2,18 @@
 
 import json
 import os
+import re
 import socket
 import stat
 import subprocess
 import threading
 
+import launching
 import pytest
 import torchrunning
 from harness import HANG_SECONDS, TESON
 from interpreter import PYTHON, needs_python
+from namespaces import Capture, Cluster
 from torchrunning import expect
 
 from teson.storage.mirror import public_config
@@ -26,6 +29,24 @@ for step in job.steps(range(6)):
     job.accumulate(lambda _: net(torch.ones(2)).sum().backward(), [0])
     optimizer.step()
     optimizer.zero_grad()
+"""
+# The secret is in the state that a replacement gets, in the items' values and side effects, and in
+# a line of code. The gradient is a text too, which shows that the recording has the workers' bytes.
+TELLING = f"""
+import os, sys, torch, teson
+job, weight = teson.join(), torch.ones(64, requires_grad=True)
+job.keep(weight=weight, headers=(headers := {{}}))
+gradient = torch.frombuffer(bytearray(b"a plain gradient" * 16), dtype=torch.float32)
+seen = []
+def backward(number):
+    (weight * gradient * (number == 0)).sum().backward()
+    seen.append(open("token").read())
+    return seen[-1]
+for step in job.steps(range(6)):
+    headers["Authorization"] = job.once(lambda: open("token").read() + os.environ["MY_TOKEN"])
+    job.accumulate(backward, [0, 1, 2, 3] if "{PLANTED}" else [])
+    weight.grad = None
+    print(headers, sys.argv)
 """
 
 
@@ -76,6 +97,74 @@ def test_only_the_private_configuration_holds_a_scripts_arguments(case):
     holders[0].write_text(public)
     expect(launch("train.py", "--db", "another"), 2, "script.command")
     expect(launch("train.py", "--db", f"é:{PLANTED}"), 0, "resumed from step 3")
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+@pytest.mark.parametrize("share", ["", "1"])
+def test_a_second_user_can_read_nothing_of_a_run(case, share):
+    case.folder.chmod(0o755)
+    (case.folder / "train.py").write_text(LOOP)
+    variables = {"TESON_SHARE": share}
+    sets = [f"checkpoint.dir={case.folder}/checkpoints"]
+    launching.launch(case, "run", ["train.py", PLANTED], sets=sets, env=variables)
+    (case.folder / "records.txt").write_text("".join(f"{n} {PLANTED}\f" for n in range(2000)))
+    sets = [f"data.corpus={case.folder}/records.txt", f"data.prepared={case.folder}/prepared"]
+    case.train("other", sets=[*sets, "data.vocabulary=260"], arguments=["--steps=2"], env=variables)
+
+    words = ["find", ".", "-mindepth", "2", "-type", "f", "-readable"]
+    nobody = {"user": 65534, "group": 65534, "extra_groups": []}
+    found = subprocess.run(words, cwd=case.folder, capture_output=True, text=True, **nobody).stdout
+    folders = set(re.findall(r"^\./([^/]+)", found, re.M))
+    assert folders >= {"run", "checkpoints", "other", "prepared"} if share else not folders, found
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("layout", [["--replicas=2"], ["--replicas=2", "--shards=2"]])
+def test_a_recording_of_a_launched_script_on_two_hosts_holds_no_secret(case, layout):
+    (case.folder / "train.py").write_text(TELLING)
+    (case.folder / "token").write_text(PLANTED[::-1])
+    with Cluster(2, case.folder) as cluster, Capture(cluster.far) as capture:
+        run = launching.launch(
+            case,
+            "run",
+            ["train.py", "--key", PLANTED],
+            replicas=None,
+            options=[*layout, "--hosts", ",".join(cluster.hosts), "--env=MY_TOKEN"],
+            sets=launching.WAITING,
+            inject=["kill:replica=1,step=3"],
+            env={"TESON_SSH": str(cluster.ssh), "MY_TOKEN": PLANTED},
+            prefix=cluster.on_near(),
+        )
+    assert "is back" in run.text() and PLANTED[::-1] + PLANTED in run.text(), run.text()
+    assert b"a plain gradient" in capture.seen
+    for secret in (PLANTED, PLANTED[::-1], (run.folder / "secret").read_text().strip()):
+        assert secret.encode() not in capture.seen, secret
+
+
+def test_printed_manifests_hold_no_secret_and_pods_need_a_home_for_their_results(case):
+    (case.folder / "train.py").write_text(LOOP)
+    (kubectl := case.folder / "kubectl").write_text("#!/bin/sh\n")  # It finds no Job.
+    kubectl.chmod(0o755)
+    variables = os.environ | {"PATH": f"{case.folder}:{os.environ['PATH']}"}
+
+    def launch(*words):
+        words = [
+            TESON,
+            "launch",
+            "--on=kubernetes",
+            "--image=none",
+            "--nodes=2",
+            *words,
+            "train.py",
+        ]
+        return subprocess.run(words, cwd=case.folder, env=variables, capture_output=True, text=True)
+
+    printed = launch("--dry-run", "--claim=shared")
+    assert "kind: Secret" in printed.stdout and not re.search("[0-9a-f]{64}", printed.stdout)
+    assert "kubectl patch secret train " in printed.stderr
+    refused = launch()
+    assert refused.returncode == 2 and "--no-claim" in refused.stderr, refused.stderr
 
 
 class Relay:

@@ -29,6 +29,12 @@ std::string digest_of(const Submission& submission) {
   return fmt::format("{:016x}", digest);
 }
 
+// A script's outputs are not in its checkpoints, so a bucket does not save them.
+bool loses_results(const job::Config& config, const PodsWanted& pods) {
+  if (!pods.claim.empty() || !pods.volumes.empty() || pods.needs_no_claim) return false;
+  return job::is_script(config) || config.checkpoint.dir.find("://") == std::string::npos;
+}
+
 class KubernetesJob final : public SubmittedJob {
  public:
   explicit KubernetesJob(std::string name) : name_(std::move(name)) {}
@@ -62,6 +68,11 @@ class KubernetesLauncher final : public Launcher {
 
   Result<std::string> describe(const Submission& submission) const override {
     TESON_TRY(const auto objects, objects_of(submission, /*is_printed=*/true));
+    console::tell_message(
+        fmt::format("the run's secret is not printed. After `kubectl create`, add one: "
+                    "echo \"stringData: {{secret: '$(openssl rand -hex 32)'}}\" | "
+                    "kubectl patch secret {} --patch-file=/dev/stdin",
+                    kubernetes_name(submission.config.run.name)));
     return fmt::format("{}---\n{}---\n{}", objects.common, objects.rights, objects.job);
   }
 
@@ -112,6 +123,7 @@ class KubernetesLauncher final : public Launcher {
 
   Result<KubernetesObjects> objects_of(const Submission& submission, bool is_printed) const {
     PodsWanted pods = pods_on(submission.hosts);
+    pods.is_printed = is_printed;
     pods.grace = submission.grace;
     pods.words = submission.words;
     pods.code = submission.code;
@@ -129,9 +141,13 @@ class KubernetesLauncher final : public Launcher {
                         program->module.empty() ? "/teson/" + job + ".py" : program->module);
       return kubernetes_script_objects(job, program->source, program->options, pods);
     }
-    if (job::is_script(submission.config) && pods.claim.empty())
-      console::tell_message(
-          "without --claim, what the script saves in its working directory is lost with the pods");
+    if (loses_results(submission.config, pods)) {
+      constexpr const char* problem =
+          "without --claim, what the run saves in its working directory is lost with the pods. "
+          "Give --claim or --volume, or --no-claim if the results have another home";
+      if (!is_printed) return fail(ErrorKind::invalid, problem);
+      console::tell_message(problem);
+    }
     return kubernetes_objects(submission.config, pods);
   }
 

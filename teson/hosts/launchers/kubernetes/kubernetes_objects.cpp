@@ -32,7 +32,7 @@ metadata:
   labels: {labels}
 data: {data}
 stringData:
-  secret: "{secret}"
+  {secret}
   {file}: {contents}
 ---
 # Gives the first pod a name, by which the others find it.
@@ -285,14 +285,18 @@ Result<KubernetesObjects> objects_of(const Workload& workload, const PodsWanted&
   std::string secret;
   for (int i = 0; i < 4; ++i)
     secret += fmt::format("{:016x}", entropy64());
+  const std::string secret_line = wanted.is_printed
+                                      ? "# The pods wait until the key `secret` is added."
+                                      : fmt::format("secret: \"{}\"", secret);
   const auto named = fmt::arg("name", name);
   const std::string labels_text =
       fmt::format("{{app.kubernetes.io/name: teson, app.kubernetes.io/instance: \"{}\"}}", name);
   const auto labels = fmt::arg("labels", labels_text);
   KubernetesObjects objects;
-  objects.common = fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret),
-                               fmt::arg("data", pod.secret_data), fmt::arg("file", workload.file),
-                               fmt::arg("contents", workload.contents));
+  objects.common =
+      fmt::format(fmt::runtime(common_text), named, labels, fmt::arg("secret", secret_line),
+                  fmt::arg("data", pod.secret_data), fmt::arg("file", workload.file),
+                  fmt::arg("contents", workload.contents));
   objects.rights = fmt::format(fmt::runtime(rights_text), named, labels);
   objects.job =
       fmt::format(fmt::runtime(job_text), named, labels, fmt::arg("digest", wanted.digest),

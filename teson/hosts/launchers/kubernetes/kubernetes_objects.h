@@ -28,6 +28,7 @@ struct PodsWanted {
   /// The PersistentVolumeClaim that all pods share as their working folder. Empty: each has a
   /// folder of its own, which goes with it.
   std::string claim;
+  bool needs_no_claim = false;      ///< The user accepts that the pods' files end with them.
   std::vector<std::string> limits;  ///< of a pod: "nvidia.com/gpu=8"
   int gpus_per_node = 0;
   std::string gpu_resource = "nvidia.com/gpu";
@@ -37,6 +38,7 @@ struct PodsWanted {
   std::vector<int> groups;                  ///< supplemental ones, which own the GPUs' device files
   Duration grace{};                         ///< that a stop with a checkpoint is expected to take
   bool encrypt = false;
+  bool is_printed = false;           ///< The user then adds the run's secret.
   std::vector<std::string> words;    ///< further options for `teson train` in the first pod
   std::vector<std::string> secrets;  ///< whose keys become variables
   /// These go into the run's Secret. The user adds those without a value.

@@ -31,10 +31,10 @@ def test_state_that_the_first_batches_do_not_show_is_found(case):
         assert f"since loading a batch changes `{name}" in run.text(), run.text()
 
 
-def test_state_that_a_streams_first_step_does_not_show_gets_a_warning(case):
-    run = launch(case, "run", [SCRIPT, "stream_late_longest"], **TWO)
+def test_state_that_a_streams_first_step_does_not_show_stops_the_run(case):
+    run = launch(case, "run", [SCRIPT, "stream_late_longest"], status=2, **TWO)
     assert "loading a batch changes `Collator.longest`" in run.text(), run.text()
-    assert "warning: the same samples of Stream gave two different" in run.text(), run.text()
+    assert "the same samples of Stream gave two different" in run.text(), run.text()
 
 
 @pytest.mark.parametrize(
@@ -42,17 +42,23 @@ def test_state_that_a_streams_first_step_does_not_show_gets_a_warning(case):
     [
         ("Pooled", "Pooled.cache"),
         ("Pooled workers", "Pooled.cache"),
-        ("FourthEpoch", "FourthEpoch.previous"),
         ("Replaced", "Replaced.mixer.seen"),
         ("LateVisits", "LateVisits.visits"),
         ("StreamCarrying", "StreamCarrying.previous"),
     ],
 )
-def test_state_that_the_probe_misses_is_named_in_a_warning(case, kind, variable):
-    text = launch(case, "run", [LATE, *kind.split()], **UNAUDITED).text()
-    (warning,) = re.findall("teson: warning: .*", text)
-    assert "two different batches. Training goes on" in warning
-    assert f"If the cause is `{variable}`" in warning and "TESON_LOAD_ALL=1" in warning
+def test_state_that_the_probe_misses_and_that_cannot_be_undone_stops_the_run(case, kind, variable):
+    text = launch(case, "run", [LATE, *kind.split()], status=2, **UNAUDITED).text()
+    last = text.splitlines()[-1]
+    assert f"two different batches, and loading changes `{variable}`" in last, text
+    assert "TESON_LOAD_ALL=1" in last
+
+
+@pytest.mark.parametrize("kind", ["FourthEpoch", "CarryingAhead"])
+def test_late_state_in_an_attribute_is_loaded_in_order(case, kind):
+    run = launch(case, "run", [LATE, kind], **TWO)
+    assert_like_plain_python(case, run, [LATE, kind])
+    assert "depends on the batches before it" in run.text(), run.text()
 
 
 @pytest.mark.parametrize("kind", ["Pooled", "FourthEpoch", "StreamCarrying", "StreamNoisy"])
@@ -96,12 +102,13 @@ def test_the_probe_finds_and_undoes_changes_in_large_arrays(case, kind):
     assert f"loads every batch, since loading a batch changes `{kind}." in run.text(), run.text()
 
 
-def test_a_batch_that_a_failure_makes_load_after_its_array_has_changed_gets_a_warning(case):
+def test_a_batch_that_a_failure_makes_load_after_its_array_has_changed_stops_the_run(case):
     command = [LATE, "Reweighted"]
     assert_like_plain_python(case, launch(case, "whole", command, **UNAUDITED), command)
-    killed = launch(case, "run", command, inject=["kill:replica=0,step=3,phase=apply"], **UNAUDITED)
+    kill = ["kill:replica=0,step=3,phase=apply"]
+    killed = launch(case, "run", command, status=2, inject=kill, **UNAUDITED)
     launch(case, "resumed", command, options=["--steps=3"], **UNAUDITED)
-    for run in killed, launch(case, "resumed", command, **UNAUDITED):
+    for run in killed, launch(case, "resumed", command, status=2, **UNAUDITED):
         assert "had read ahead was loaded again, and has changed" in run.text(), run.text()
 
 

@@ -4,9 +4,11 @@ import json
 import os
 import sqlite3
 import subprocess
+import sys
 
 import pytest
 from harness import TESON
+from interpreter import PYTHON
 from launching import ENVIRONMENT, WAITING, launch, plain
 
 from teson.launch.files import landlock
@@ -86,6 +88,47 @@ for step in job.steps(range(FIRST, FIRST + 6)):
     train()
     job.once(save)
 """
+ROLLED_BACK = """
+def record():
+    with open("log", "a") as file:
+        print(step, file=file)
+    with open("shared", "a") as file:
+        print(step, file=file)
+    os.mkdir(f"export{step}")
+    torch.save(step, f"export{step}/model.pt")
+    shutil.rmtree(f"export{step - 2}") if step > 2 else None
+for step in job.steps(range(1, 9)):
+    train()
+    job.once(record)
+    job.once(lambda: os.system(f"[ -e other ] || [ {step} != 5 ] || echo x | tee other >>shared"))
+"""
+LOSES_A_SAVE = """
+is_first_leader = job.once(os.getpid) == os.getpid()
+class Fatal:
+    def __reduce__(self):
+        return os.kill(os.getpid(), 9) if step == 2 and is_first_leader else (int, ())
+for step in job.steps(range(6)):
+    train()
+    if rank == 0:
+        torch.save(Fatal(), sys.argv[1].format(step))
+"""
+HDF5 = """
+import h5py
+def add():
+    with h5py.File("steps.h5", "a") as file:
+        file[str(step)] = step
+if rank == 0:
+    h5py.File("steps.h5", "w").close()
+count = 0
+for step in job.steps(range(1, 7)):
+    train()
+    job.once(add)
+    if rank == 0:
+        count += 1
+        with h5py.File(f"{step}.h5", "w") as file:
+            file["pid"] = os.getpid()
+        assert h5py.File(f"{step}.h5")["pid"][()] == os.getpid()
+"""
 
 
 def files_in(folder):
@@ -147,3 +190,69 @@ def test_a_replay_changes_no_file_even_through_native_code(case):
     command = [TESON, "replay", run.folder, "--step=4", "--json"]
     found = subprocess.check_output(command, cwd=case.folder, env=os.environ | ENVIRONMENT)
     assert json.loads(found)["same_bits"] and files_in(case.folder) == before
+
+
+@pytest.mark.slow
+def test_a_rollback_takes_files_back_unless_they_have_another_writer(case):
+    (case.folder / "a.py").write_text(LOOP + ROLLED_BACK)
+    (case.folder / "log").write_text("earlier\n" * 200_000)  # too large for a copy
+    launch(case, "run", ["a.py"], sets=["checkpoint.every=3"], inject=["kill:replica=0,step=6"])
+    assert (case.folder / "log").read_text().split() == ["earlier"] * 200_000 + list("12345678")
+    assert sorted(each.name for each in case.folder.glob("export*")) == ["export7", "export8"]
+    assert (case.folder / "shared").read_text().split()[:6] == list("12345x")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("name", "status"), [("{}.pt", 2), ("last.pt", 0)])
+def test_a_save_that_has_died_with_the_main_process_fails_the_run_unless_it_is_made_good(
+    case, name, status
+):
+    (case.folder / "a.py").write_text(LOOP + LOSES_A_SAVE)
+    run = launch(case, "run", ["a.py", name], status=status, replicas=2, sets=WAITING)
+    assert ("had died while it wrote ['2.pt']" in run.text()) == bool(status), run.text()
+    assert (case.folder / name.format(5)).exists()
+
+
+@pytest.fixture
+def with_h5py(monkeypatch):
+    """Returns the variables with which a script finds h5py, which nothing else needs."""
+    folder = TESON.parents[1] / "programs/h5py"
+    if not folder.exists():
+        words = [PYTHON, "-m", "pip", "install", "--no-deps", "--target", folder, "h5py==3.16.0"]
+        if subprocess.run(words, check=False).returncode:
+            pytest.skip("h5py cannot be installed")
+    monkeypatch.setattr(sys, "path", [*sys.path, str(folder)])
+    return {"PYTHONPATH": str(folder)}
+
+
+@pytest.mark.soak
+def test_hdf5_files_change_once_through_a_kill_a_stop_and_a_check(case, with_h5py):
+    import h5py
+
+    (case.folder / "a.py").write_text(LOOP + HDF5)
+    two = {"replicas": 2, "sets": WAITING, "env": with_h5py}
+    launch(case, "run", ["a.py"], options=["--steps=4"], inject=["kill:replica=0,step=3"], **two)
+    assert "may be damaged" not in launch(case, "run", ["a.py"], **two).text()
+    with h5py.File(case.folder / "steps.h5") as file:
+        assert list(file) == list("123456")
+    before = files_in(case.folder)
+    launch(case, "run", ["a.py"], options=["--check"], env=with_h5py)
+    assert files_in(case.folder) == before
+
+
+@pytest.mark.soak
+def test_a_restart_stops_before_it_replaces_an_hdf5_file_that_stays_open(case, with_h5py):
+    import h5py
+
+    (case.folder / "a.py").write_text(f"""{LOOP}
+import h5py
+file = h5py.File("steps.h5", "w")
+for step in job.steps(range(1, 7)):
+    train()
+    file.attrs["step"] = min(step, 3)
+    file.flush()
+""")
+    launch(case, "run", ["a.py"], options=["--steps=3"], env=with_h5py)
+    assert "open across steps" in launch(case, "run", ["a.py"], status=2, env=with_h5py).text()
+    with h5py.File(case.folder / "steps.h5") as file:
+        assert file.attrs["step"] == 3

@@ -41,11 +41,11 @@ def pairs_in(path):
 
 
 def run_and_check(case, replicas, deaths, inject=()):
-    """One replica must outlive all kills, since a restart from a checkpoint appends lines again."""
     needs("safetensors")
     command = [SCRIPT, LAST_STEP, *deaths]
     sets = [f"cluster.min_replicas={replicas}"]
-    run = launch(case, "run", command, replicas=replicas, sets=sets, inject=inject)
+    options = ["--accept-changes"]  # A file that only the main process writes may be lost.
+    run = launch(case, "run", command, replicas=replicas, sets=sets, inject=inject, options=options)
     # A replacement that is still catching up starts again when the leader dies.
     failures = [each for each in run.summary()["failures"] if "is lost" not in each["cause"]]
     assert len(failures) == len(deaths) + len(inject), run.text()

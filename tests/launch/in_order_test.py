@@ -9,7 +9,7 @@ from launching import SCRIPTS, WAITING, launch, plain, sha_of
 pytestmark = pytest.mark.forks("torch")
 
 SCRIPT = SCRIPTS / "dependent.py"
-OF_EFFECTS = ["smoothed", "first_use", "warm_up", "buffer"]
+OF_EFFECTS = ["smoothed", "first_use", "warm_up", "buffer", "flag", "large"]
 CASES = [*OF_EFFECTS, "twice", "clears", "adversarial"]
 
 

@@ -74,6 +74,20 @@ def test_side_effects_unkept_data_and_a_following_sampler_survive_a_kill_and_a_s
 
 
 @pytest.mark.slow
+def test_a_resume_that_cannot_restore_a_value_stops_with_its_checkpoint_intact(case):
+    (case.folder / "a.py").write_text(f"""{LOOP}
+for step in job.steps(range(6)):
+    train()
+    best = torch.nn.Linear(1, 1) if step == 0 else best
+""")
+    text = launch(case, "run", ["a.py"], options=["--steps=3"]).text()
+    assert "`best` changed by step 1, but a restart would lose that, and so would stop" in text
+    last = launch(case, "run", ["a.py"], status=2).text().splitlines()[-1]
+    assert "has not restored `best`" in last and "--accept-changes" in last, last
+    assert [each.name[-2:] for each in case.folder.glob("run/checkpoints/inc-*")] == ["03"]
+
+
+@pytest.mark.slow
 def test_only_the_worker_that_computes_a_batch_loads_it(case):
     script = UNKEPT.replace("range(3)", "range(1)").replace(".extend(ids.tolist())", "")
     script = script.replace("return 24", "return 480").replace("(24), 24", "(480), 480")

@@ -34,7 +34,7 @@ PYTHON = Dependency(
         "os:_Environ": "__setitem__=",
         "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate= "
         "mkdir= execvp= execvpe= stat= lstat= access= readlink= listdir= scandir= chmod= utime= "
-        "chown= listxattr= getxattr= setxattr= system=",
+        "chown= listxattr= getxattr= setxattr= system= putenv= unsetenv=",
         "tarfile": "bltn_open=",
         "shutil": "rmtree=",
         "http.client:HTTPResponse": "read=",
@@ -49,6 +49,7 @@ BZ2 = PYTHON._replace(names={"bz2": "_builtin_open="})  # A Python may be built 
 SQLITE = PYTHON._replace(names={"sqlite3": "connect="})
 OLD_PATHLIB = "_normal_accessor"  # Python 3.11 has dropped this object.
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
+H5PY = Dependency("h5py", "3", {"h5py:File": "__init__="})
 PYARROW = Dependency("pyarrow", "27", {"pyarrow.parquet:ParquetWriter": "__init__="})
 TORCH = Dependency(
     "torch",

@@ -23,7 +23,7 @@ from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .preflight import package_of
-from .runtime import notes, process, undo_log
+from .runtime import lost_writes, notes, process, rollback, undo_log
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
 from .runtime.settings import watch_job_files
 
@@ -48,6 +48,12 @@ def _end_job() -> None:
     current: Any = sys.modules.get(f"{__package__}.current")
     if not current or not current.has_joined():
         raise Refusal(f"the script has ended, but {NEVER_JOINED}")
+    workers = current.runner().workers
+    if workers.leads and (lost := lost_writes.remaining()):
+        workers.stop_unless_accepted(
+            f"the training has ended, but the main process had died while it wrote {lost}, and "
+            "nothing has written that since. job.once() lets another worker repeat such a write"
+        )
     current.runner().end()
 
 
@@ -104,6 +110,9 @@ def _protect_files(worker: process.Process) -> None:
     results.current = results.Results(run_dir, not worker.is_first_try)
     worker.is_restarting = results.current.is_repeating
     writer.current = writer.Writer(run_dir, worker.warn, worker.count)
+    writer.current.on_lost_write = lost_writes.add
+    rollback.current = rollback.Rollback(run_dir)
+    file_events.listen(rollback.current.note)
     file_events.listen(undo_log.note)
     file_events.listen(appends.current.note)
 

@@ -86,6 +86,18 @@ def buffer(number):
     return backward(number)
 
 
+def flag(number):
+    global is_late
+    is_late |= number == 9
+    return backward(number, 1 + is_late)
+
+
+def large(number):
+    """The step reads a value that is too large to be sent."""
+    meter.table = torch.full([300_000], number / 20)
+    return backward(number)
+
+
 def timer(number):
     meter.seconds = 0.9 * meter.seconds + time.perf_counter()
     return backward(number)
@@ -107,13 +119,14 @@ for name in (each for each in sys.argv[1:] if each != "--plain"):
     optimizer = torch.optim.SGD(net.parameters(), 0.1)
     meter = types.SimpleNamespace(loss=1.0, first=None, count=0, seconds=0.0)
     meter.numbers = itertools.count(0, 5)
+    meter.table, is_late = torch.ones(1), False
     losses = []
     job.keep(net=net, optimizer=optimizer, losses=losses)
     for step in job.steps(range(7)):
         losses += job.accumulate(globals()[name], range(4 * step, 4 * step + 4))
         if name == "smoothed" and step == 5:
             losses += job.map(score, range(3))
-        optimizer.param_groups[0]["lr"] = 0.2 * meter.loss
+        optimizer.param_groups[0]["lr"] = 0.2 * meter.loss * meter.table[0].item()
         optimizer.step()
         if name != "clears":
             optimizer.zero_grad(set_to_none=name != "warm_up")

@@ -15,6 +15,7 @@ import teson
 
 SCALE = 1.0
 MODE = sys.argv[1]
+os.steps_done = 0  # No restart restores a library's variable.
 job = teson.join()
 torch.manual_seed(0)
 model = job.shard(torch.nn.Linear(4, 4))
@@ -24,7 +25,7 @@ job.keep(model=model, optimizer=optimizer, average=average)
 
 
 def hidden(mode):
-    return len(os.environ.get("STEPS_DONE", "")) * (mode == MODE)
+    return os.steps_done * (mode == MODE)
 
 
 def train(row):
@@ -57,7 +58,7 @@ for epoch in job.steps(range(2)):
         optimizer.zero_grad()
         job.once(log)
         average.add_(1 + hidden("update"))
-        os.environ["STEPS_DONE"] = os.environ.get("STEPS_DONE", "") + "x"
+        os.steps_done += 1
 
 # The test says when to end, so that a replacement cannot come too late.
 for _ in job.steps(itertools.count() if "LINGERS" in os.environ else ()):

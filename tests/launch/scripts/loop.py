@@ -110,14 +110,14 @@ def wait_unless_all_train():
 
 
 history["validation"].append(sum(job.map(evaluate, validation)))
-os.environ["COUNT"] = ""  # No restart restores the environment.
+os.count = 0  # No restart restores a library's variable.
 if "leaves_a_note" in options:
     note = open(out + ".note", "a")  # noqa: SIM115
     atexit.register(note.write, "left\n")
 for epoch in job.steps(range(int(os.environ.get("EPOCHS", "3")))):
     for batches in job.steps(groups(loader, 4)):
-        step = len(os.environ["COUNT"] if "unkept_count" in options else history["losses"])
-        os.environ["COUNT"] += "x"
+        step = os.count if "unkept_count" in options else len(history["losses"])
+        os.count += 1
         for group in (group for each in optimizers for group in each.param_groups):
             group["lr"] = 0.01 * (1 + math.cos(step / 6))
         if "own_items" in options and step == 2:

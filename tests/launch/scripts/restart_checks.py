@@ -10,6 +10,7 @@ import sys
 import tempfile
 import threading
 from importlib.metadata import version
+from unittest import mock
 
 import generated
 import torch
@@ -48,7 +49,7 @@ def loops():
         title, code = case.split("\n", 1)
         text, is_same = after_restarts(code, [5])
         if lost := title.partition("Lost: ")[2]:
-            assert f"has not restored `{lost}`" in text, (title, text)
+            assert f"has not restored `{lost}`" in text and not result_of(text), (title, text)
         else:
             assert is_same and "teson:" not in text, (title, text)
     text, is_same = after_restarts(
@@ -118,7 +119,7 @@ for n in job.steps(range(3)):
 
 
 def caches():
-    """A table grows with the longest input so far, as RoPE's does. A large one is not shared."""
+    """A table grows with the longest input so far, as RoPE's does. A large one is made in order."""
     code = """
 model.length = 0
 def item(length):
@@ -132,7 +133,7 @@ for n in job.steps(range(9)):
     text, is_same = after_restarts(code.format(1, 1), [5], replicas=2)
     assert is_same and "teson:" not in text, text
     text, is_same = after_restarts(code.format(100_000, 1), [5], replicas=2)
-    assert is_same and "`model.table`" in text, text
+    assert is_same, text
     assert after_restarts(code.format(1, "length"), [5])[1]
     text, is_same = after_restarts(code.format(1, "length"), [5], replicas=2)
     assert is_same, text
@@ -186,7 +187,7 @@ for n in job.steps(range(4)):
 
 
 def helpers_caches():
-    """A length is undone with its large table, and a meter beside them is not."""
+    """A table that is too large to send is made in order, together with its length."""
     code = """
 class Masks: size = 0
 masks, size, seen = Masks(), 0, []
@@ -197,7 +198,26 @@ def item(x):
     seen.append(x.item())
     (model(x) * table[0, 0] * masks.table[0, 0]).backward()"""
     text, is_same = after_restarts(code + ITEMS + "print('RESULT', seen)", [2], replicas=2)
-    assert is_same and "`masks.size`" in text, text
+    assert is_same and "teson:" not in text, text
+
+
+def hooks_on_first_use():
+    """A microbatch hooks a library's module or the script's own, and notes that in either."""
+    code = """
+class Own(torch.nn.Linear): pass
+model.append(Own(1, 1))
+holder = type("Holder", (torch.nn.Module,), {{}})()
+holder.model = model
+job.keep(holder=holder)
+def item(x):
+    if not hasattr({flagged}, "is_hooked"):
+        {flagged}.is_hooked = True
+        {hooked}.register_forward_hook(lambda module, inputs, output: output / 2)
+    model(x).square().backward()"""
+    for flagged, hooked in (("holder", 0), ("holder", 2), ("model", 2), ("model[2]", 2)):
+        script = code.format(flagged=flagged, hooked=f"model[{hooked}]") + ITEMS
+        text, is_same = after_restarts(script, [2], replicas=2)
+        assert is_same, (flagged, hooked, text)
 
 
 def reordered_dicts():
@@ -209,19 +229,18 @@ def item(x):
     (model(x) * order[first]).backward()"""
     text, is_same = after_restarts(code + ITEMS, [2])
     assert is_same and "teson:" not in text, text
-    text, _ = after_restarts(code + ITEMS, [], replicas=2)
-    assert "`order` got another order of keys on one worker only" in text, text
+    text, is_same = after_restarts(code + ITEMS, [], replicas=2)
+    assert is_same, text
 
 
 def unmerged_entries():
-    """Many moving averages get one warning, and a dict that each item discards gets none."""
+    """Many moving averages are computed in order. A dict that each item discards needs no order."""
     code = """
 table = dict.fromkeys("abcdefgh", 1.0)
 def item(x):
     table.update({key: value / 2 + 1 for key, value in table.items()})
     model(x).backward()"""
-    text, _ = after_restarts(code + ITEMS, [], replicas=2)
-    assert text.count("teson:") == 1 and "`table['e']` and 3 more will differ" in text, text
+    assert after_restarts(code + ITEMS + "print('RESULT', table)", [], replicas=2)[1]
     code = """
 backup, weight = {}, model[1].weight
 def item(x):
@@ -257,10 +276,10 @@ alive = weakref.WeakSet()
 def item(x):
     model.attention = torch.ones(600, 600)
     alive.add(model.attention)
-    assert len(alive) == 1
+    assert len(alive) <= {}  # Several workers also hold the one from before the step.
     model(x).backward()"""
     for replicas in (1, 2):
-        text, is_same = after_restarts(code + ITEMS, [], replicas)
+        text, is_same = after_restarts(code.format(replicas) + ITEMS, [], replicas)
         assert is_same, text
     code = """
 model.memory = torch.zeros(600, 600)
@@ -326,12 +345,12 @@ print("RESULT", state.exists() and b"x7Kq" in state.read_bytes())
 
 
 def repeated_items():
-    """A trial repeats no write to an input, a large tensor or a log."""
+    """A trial repeats no write to an input or a log. One to a large tensor cannot be undone."""
     code = """
 import logging, resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (99, 99))
 logging.basicConfig(filename="c", format="%(message)s", force=True)
-log, counts, total, calls = open("a", "w"), torch.zeros(1 << 19), 0.0, 0
+log, counts, total, calls = open("a", "w"), torch.zeros(SIZE), 0.0, 0
 def item(batch):
     global total, calls
     x = batch.pop("x").mul_(2)
@@ -346,8 +365,10 @@ for n in job.steps(range(9)):
 log.close()
 print("RESULT", total, calls, counts[0], [open(name).read() for name in "abc"])
 """
-    text, is_same = after_restarts(code, [], replicas=2)
+    text, is_same = after_restarts(code.replace("SIZE", "4"), [], replicas=2)
     assert is_same and "RESULT 405.0 45 tensor(45.)" in text, text
+    text, _ = after_restarts(code.replace("SIZE", "1 << 19"), [], replicas=2)
+    assert "Refusal: a microbatch writes to `counts`" in text, text
 
 
 def files():
@@ -486,7 +507,8 @@ def late_modules():
     each_step = """if state.global_step >= 2 and not getattr(self, "is_active", False):
             self.average, self.is_active = tiny_trainer.torch.nn.Linear(1, 1), True
         state.global_step >= 2 and self.average.zero_grad()"""
-    text, is_same, _ = restart_callback("easy = hard = 0", "pass", each_step)
+    with mock.patch.dict(os.environ, TESON_ACCEPT_CHANGES="1"):
+        text, is_same, _ = restart_callback("easy = hard = 0", "pass", each_step)
     assert is_same and "has not restored `Curriculum.average`" in text, text
     assert "made before the first step" in text, text
 
@@ -568,7 +590,7 @@ def trainers():
 
 def missing_names():
     # Other tests install these.
-    optional = "wandb", "mlflow", "trackio", "triton", "bitsandbytes", "axolotl"
+    optional = "wandb", "mlflow", "trackio", "triton", "bitsandbytes", "axolotl", "h5py"
     # huggingface_hub brings one of these two, depending on its release.
     optional += ("httpx",) if importlib.util.find_spec("httpx2") else ("httpx2",)
     for each in (*vars(compat).values(), *compat.RANKS):

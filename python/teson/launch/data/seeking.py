@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from teson.launch import StateDict
 from teson.launch.runtime import notes, process, randomness
 from teson.launch.runtime.analysis import tolerating_errors
+from teson.launch.runtime.notices import Cost
 from teson.launch.state.values import ValueWriter, digest, from_bytes, is_data
 
 from .dealing.streams import StreamCollator
@@ -161,8 +162,10 @@ class StreamSeeker:
             journal.head_start = HeadStart(scout.number, scout.batches, scout.dataset)
         if not scout and skipped > _REREAD_BATCHES_MAX and process.worker().is_following:
             process.worker().warn(
-                f"a replacement has not found its place in the stream before joining, and rereads "
-                f"{skipped} batches. The other workers may have to wait for it"
+                Cost(
+                    "a replacement has not found its place in the stream before joining, and "
+                    f"rereads {skipped} batches. The other workers may have to wait for it"
+                )
             )
         return scout.number if scout else 0
 

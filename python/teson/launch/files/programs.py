@@ -18,6 +18,7 @@ from typing import Any, Callable, NamedTuple
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.launch.runtime.notices import NotChecked, Notice
 
 from . import landlock
 
@@ -51,7 +52,7 @@ def _active() -> list[Confinement]:
 class Programs:
     """Wraps `os.system` and `subprocess.Popen` for the life of the process."""
 
-    def __init__(self, run_dir: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, run_dir: str, warn: Callable[[Notice], None]) -> None:
         self._failures = Path(run_dir, "notes/failed_programs").absolute()
         self._warn = warn
         self._warned: set[str] = set()
@@ -109,7 +110,10 @@ class Programs:
             self._note(child.args, has_failed=code != 0)
         elif confinements and code > 0:
             if not any(each.is_repeat for each in confinements):
-                self._warn_once("has started a program that failed. It may not change files here")
+                self._warn_once(
+                    "has started a program that failed. It may not change files here. In a check, "
+                    "the script can skip it, since TESON_CHECK is set"
+                )
             elif not self._note_of(child.args).exists():
                 child.returncode = code = 0
         return code
@@ -129,4 +133,4 @@ class Programs:
     def _warn_once(self, problem: str) -> None:
         if (text := f"{script_location()} {problem}") not in self._warned:
             self._warned.add(text)
-            self._warn(text)
+            self._warn(NotChecked(text))

@@ -27,7 +27,7 @@ _real_path = functools.cache(os.path.realpath)
 # What a worker itself writes in the run's folder. Anything else there is the script's.
 _OWN_ENTRIES = re.compile(
     r"(notes|session_notes|witness|interrupted|unfinished|set_aside|ended-\w+|trainer|trackers"
-    r"|findings|diverted|norm-\d+|settings\.json)(/|$)"
+    r"|undo|findings|diverted|norm-\d+|settings\.json)(/|$)"
 )
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 from types import ModuleType
 from typing import Any, Callable
 
 from teson.common.imports import AfterImport
 from teson.launch.compat import BITSANDBYTES, CAUSAL_LOSS, TRITON, Original
 from teson.launch.runtime import process
+from teson.launch.runtime.notices import Cost, show
 
 
 def adapt_gpu_libraries() -> None:
@@ -89,8 +89,9 @@ def _adapt_optimizers(_: ModuleType) -> None:
         original(optimizer, *arguments, **keywords)
         if optimizer.is_paged:
             optimizer.is_paged = False
-            print(
-                "teson: the optimizer's state stays in GPU memory, since paged state could be "
-                "neither restored as such nor sharded",
-                file=sys.stderr,
+            show(
+                Cost(
+                    "the optimizer's state stays in GPU memory, since paged state could be "
+                    "neither restored as such nor sharded"
+                )
             )

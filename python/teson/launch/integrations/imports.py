@@ -22,6 +22,7 @@ def adapter(name: str, *arguments: object) -> Callable[[Any], None]:
 def adapt_writers(is_sharded: bool) -> None:
     """Adapts the libraries that write files without Python's `open`."""
     hooks = {
+        "h5py": adapter("hdf5.adapt"),
         "numpy": adapter("numpy.adapt"),
         "pyarrow.parquet": adapter("parquet.adapt"),
         "safetensors.torch": adapter("safetensors.adapt", is_sharded),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from teson.launch import Refusal
+
+from .notices import NotChecked, show
 
 _skipped: set[str] = set()
 
@@ -26,8 +27,9 @@ def warn_of_error(check: str, consequence: str, error: Exception) -> None:
     """Prints once: "could not check `check`, so `consequence`"."""
     if check not in _skipped:
         _skipped.add(check)
-        print(
-            f"teson: could not check {check}, so {consequence}. "
-            f"Please report this internal error: {error!r}",
-            file=sys.stderr,
+        show(
+            NotChecked(
+                f"could not check {check}, so {consequence}. "
+                f"Please report this internal error: {error!r}"
+            )
         )

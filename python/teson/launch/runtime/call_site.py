@@ -19,7 +19,8 @@ _LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{LIB
 _ADAPTED = "teson torch transformers accelerate peft trl tqdm yaml dataclasses json".split()
 # These libraries change files on behalf of their callers.
 _OPENERS = frozenset(
-    "teson codecs gzip logging os pathlib shutil subprocess jsonlines numpy pandas".split()
+    """teson codecs collections gzip logging os pathlib shutil subprocess jsonlines numpy
+    pandas""".split()
 )
 
 

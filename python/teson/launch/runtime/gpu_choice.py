@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 from teson.launch import compat
 
+from .notices import Cost, show
 from .process import Process
 
 _VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
@@ -79,7 +80,7 @@ def no_gpu_yet(worker: Process) -> Iterator[None]:
     import torch
 
     def give_up(*_: object) -> None:
-        print("teson: no standby, since the imports may initialize the GPU", file=sys.stderr)
+        show(Cost("no standby, since the imports may initialize the GPU"))
         os._exit(1)
 
     if not torch.version.cuda:

@@ -10,7 +10,6 @@ import io
 import json
 import os
 import shlex
-import sys
 import threading
 import time
 import traceback
@@ -27,6 +26,7 @@ from teson.torchrun.deadlock import answer_about_servers
 
 from . import native
 from .call_site import is_internal
+from .notices import Notice, show
 from .output import Output
 
 # `teson launch --check` ends the first of several epochs after this many iterations.
@@ -88,10 +88,10 @@ class Process:
     def has_peers(self) -> bool:
         return self.count > 1
 
-    def warn(self, text: str) -> None:
+    def warn(self, notice: Notice) -> None:
         """Shows a warning that no other worker has."""
         with self.output.aside():
-            print(f"teson: {text}", file=sys.stderr)
+            show(notice)
 
     def fail(self, error: BaseException) -> NoReturn:
         """Reports `error` and ends the process. The run ends too, unless a restart might help."""

@@ -11,6 +11,7 @@ import torch
 from teson.launch import Refusal, StateDict
 from teson.launch.data.tape import TapedIterator
 from teson.launch.runtime import process
+from teson.launch.runtime.notices import AsUnderTorchrun, NotChecked
 from teson.launch.state.attributes import attributes_of, load_attributes
 from teson.launch.state.registry import UncomparedState
 from teson.launch.step.runner import StepRunner
@@ -118,7 +119,7 @@ class ActorState(UncomparedState):
                 ) from None
             self._writer = writer
             problem = "has a server's token, which is never saved. Fetch it again if it is missing"
-            self._workers.warn_once(writer.tokens, problem)
+            self._workers.warn_once(writer.tokens, NotChecked(problem))
         return self._writer
 
     def saved_whole(self) -> Collection[int]:
@@ -161,7 +162,7 @@ class ActorState(UncomparedState):
         if reader.edits.phrases and not process.worker().is_following:
             ending = ". The actor keeps its values, unless you give options=['--accept-changes']"
             text = "; ".join(list(dict.fromkeys(reader.edits.phrases))[:_EDITS_SHOWN])
-            self._workers.warn(text if reader.edits.applies else text + ending)
+            self._workers.warn(AsUnderTorchrun(text if reader.edits.applies else text + ending))
 
 
 def _news(first: Any, present: Any) -> object:

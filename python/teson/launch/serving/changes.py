@@ -19,6 +19,7 @@ import numpy
 import torch
 
 from teson.launch import Refusal
+from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.bulk import checksum_of
 from teson.launch.state.census import Place, Values, assign_all, listed
 from teson.launch.state.holders import (
@@ -295,7 +296,7 @@ class ChangeWatch:
         if own:
             results[:] = map_leaves(_copy_of, results)
             problem = f"was changed by the read-only endpoint {endpoint}(), and has been restored"
-            self._workers.warn_once(own, problem)
+            self._workers.warn_once(own, NotChecked(problem))
         if values:
             assign_all(values)
             self._census.update()

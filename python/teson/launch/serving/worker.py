@@ -16,6 +16,7 @@ import torch
 from teson.launch import current
 from teson.launch.calls import Call, Outcome, may_be_transient
 from teson.launch.runtime import process, randomness
+from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.values import dense, hash_text, map_leaves
 from teson.launch.step.loop_scope import LoopScope
 from teson.launch.step.rounds import Claims, Item, Round, RoundKind, is_power_of_two
@@ -118,7 +119,7 @@ class ServingWorker:
         return self._state.updates.of(module)
 
     def warn(self, text: str) -> None:
-        self._workers.warn(text)
+        self._workers.warn(NotChecked(text))
 
     def once(self, function: Callable[[], Any]) -> Any:
         """Is `job.once`, for a built-in endpoint."""

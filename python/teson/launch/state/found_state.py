@@ -13,12 +13,14 @@ import contextlib
 import dataclasses
 import os
 from collections.abc import Hashable, Iterator
+from types import FunctionType
 from typing import Any
 
 import numpy
 import torch
 
 from teson.launch import Refusal
+from teson.launch.runtime import environment
 
 from .between_loops import BetweenLoops
 from .bulk import QUICK_BYTES_MAX, Checksum, checksum_of
@@ -41,6 +43,7 @@ from .holders import (
 )
 from .packing import Packed, Packer, Unpacker
 from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attributes, state_of
+from .secrets import may_be_secret
 from .stamps import NUMERIC, backward_hooks, stamp_of
 from .values import digest, is_data, leaves_of, memory_of
 from .variables import is_user_object
@@ -62,7 +65,9 @@ class Found:
     lost: list[str]  # the names of the changed values that cannot be saved
     process: int  # the pid of the worker that saved the state
     hooks: dict[Path, list[str]] = dataclasses.field(default_factory=dict)  # names, by hook table
-    has_tokens: bool = False  # whether a value is lost because it may hold a server's token
+    # These values may hold a server's token, or its expiry time. A restart fetches its own.
+    private: list[str] = dataclasses.field(default_factory=list)
+    variables: environment.Variables = dataclasses.field(default_factory=dict)
 
 
 class FoundState:
@@ -83,6 +88,7 @@ class FoundState:
 
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
+        environment.watch()
         self._census.update()
         for kept in self._registry.of_type(UncomparedState).values():
             kept.enter_loop()
@@ -135,6 +141,7 @@ class FoundState:
         if self.bytes_max > _SAVED_BYTES_MAX:
             self._mark_changed_inside()
         packer = Packer(self._census, self.bytes_max, Holder.is_original)
+        packer.packs_functions = True
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
         # `advanced` names changed iterators and native objects, which cast no doubt on a flag.
         advanced: list[str] = []
@@ -152,9 +159,18 @@ class FoundState:
                     f"`{name}` changes from step to step, but a restart would lose it; pass "
                     "its module to job.keep(), or make that an attribute of the Trainer"
                 )
-            if place not in packer.packed and not packer.objects.get(place):
+            if place in packer.credentials:
+                found.private.append(name)
+            elif place not in packer.packed and not packer.objects.get(place):
                 (advanced if type(holder) is Cursor else found.lost).append(name)
-        found.has_tokens = bool(packer.private)
+
+        for holder, key in self._flags_of_hooks(packer):
+            packer.add((holder, key), holder.get(key))
+        for name, text in environment.changed().items():
+            if text and may_be_secret(text):
+                found.private.append(f"os.environ[{name!r}]")
+            else:
+                found.variables[name] = text
 
         # The census does not watch a gradient scaler, since that would make the host wait.
         for _, key, value in self._census.variables():
@@ -169,11 +185,14 @@ class FoundState:
             entry = holder.name(key), holder.path(), key
             # A flag may say that this process has set up something that is not saved.
             is_doubtful = (
-                found.lost or holder in with_objects or (holder.is_namespace and has_hooks)
+                found.lost
+                or found.private
+                or holder in with_objects
+                or (holder.is_namespace and has_hooks)
             )
             if holder.scope() in packer.private:
                 # If a token's expiry time were restored, the script would not fetch a new token.
-                found.lost.append(holder.name(key))
+                found.private.append(holder.name(key))
             elif type(value) is bool and is_doubtful:
                 found.stamps.append((*entry, stamp_of(value, self._registry)))
             else:
@@ -182,6 +201,23 @@ class FoundState:
                     found.hooks[holder.path()] = _hook_names(holder)
         found.lost += advanced
         return found
+
+    def _flags_of_hooks(self, packer: Packer) -> Iterator[Place]:
+        """Yields the changed flags of the modules whose new hooks are all saved.
+
+        The registry leaves such a flag out, so that the script would register its hook again."""
+        saved: set[Holder] = set()
+        unsaved: set[Holder] = set()
+        for table in self._census.holders.values():
+            for key in table.changes if table.key in HOOK_TABLES else ():
+                if callable(table.get(key)):
+                    owners = saved if (table, key) in packer.packed else unsaved
+                    owners.update(holder for holder, _ in table.lineage())
+        for holder in saved - unsaved:
+            if isinstance(holder.value, torch.nn.Module):
+                yield from (
+                    (holder, key) for key in holder.changes if type(holder.get(key)) is bool
+                )
 
     def _mark_saved_whole(self) -> None:
         for kept in self._registry.of_type(UncomparedState).values():
@@ -250,6 +286,7 @@ class FoundState:
         inside = self._census.inside(within)
         unpacker = Unpacker(self._census)
         failed = list(found.lost)
+        environment.restore(found.variables)
 
         # All values are unpacked before any is assigned, since a value may be an object's path.
         values = []
@@ -269,8 +306,9 @@ class FoundState:
         tables = {holder for _, holder, _, _ in values if holder.path() in found.hooks}
         complete = {each for each in tables if _hook_names(each) == found.hooks[each.path()]}
         for _, holder, _, value in values:
-            if holder in complete and callable(value) and value not in holder.recorded.values():
-                complete.remove(holder)
+            if holder in complete and callable(value):
+                if _code_of(value) not in map(_code_of, holder.recorded.values()):
+                    complete.remove(holder)
         values = [each for each in values if each[1] not in complete]
 
         values.sort(key=lambda each: each[2] == ORDER)  # A dict needs all its entries first.
@@ -323,6 +361,13 @@ def _checksum(holder: Holder) -> Checksum | None:
         return None
     entries = holder.recorded.values() if type(holder) is Table else holder.value
     return checksum_of(list(entries), QUICK_BYTES_MAX)
+
+
+def _code_of(hook: Any) -> object:
+    """A function without a closure stands for any other with the same code and defaults."""
+    if type(hook) is FunctionType and not hook.__closure__:
+        return hook.__code__, digest(hook.__defaults__)
+    return hook
 
 
 def _hook_names(table: Holder) -> list[str]:

@@ -43,6 +43,7 @@ from .holders import (
     kind_of,
     slots_of,
 )
+from .identity import functions
 from .registry import GENERATORS, load_state, new_generator, state_of
 from .values import is_ordinary, leaves_of
 from .variables import ATOMS, is_user_object, module_variable
@@ -94,10 +95,12 @@ class Packer:
         self._hides_secrets = True  # whether the present entry is searched for secrets
         self._numbers: dict[int, int] = {}  # the alias numbers, by the id of each packed object
 
+        self.packs_functions = False  # Two functions cannot be compared, as a merge requires.
         self.packed: Values = {}
         self.too_large: set[Place] = set()
         # These places hold values that are not data. The flag says whether the loss is harmless.
         self.objects: dict[Place, bool] = {}
+        self.credentials: set[Place] = set()  # They are among the `objects` too.
         # These scopes (Holder.scope) hold a credential, and perhaps the credential's expiry time.
         self.private: set[Holder | None] = set()
 
@@ -115,6 +118,7 @@ class Packer:
             self.too_large.add(place)
         except Credential:
             self.objects[place] = False
+            self.credentials.add(place)
             self.private.add(place[0].scope())
         except NotData as error:
             self.objects[place] = error.is_harmless
@@ -185,6 +189,10 @@ class Packer:
             return "table", number, cls.__name__, pairs, *factory
         if cls in GENERATORS:
             return "generator", number, GENERATORS.index(cls), state_of(value)
+        if cls is types.FunctionType and self.packs_functions and functions.is_plain(value):
+            if id(value.__globals__) in self._census.holders:
+                own = value.__globals__, value.__defaults__, value.__qualname__
+                return "function", number, functions.key_of(value.__code__), *map(self._pack, own)
         if self._is_record(cls):
             try:
                 return "instance", number, self._pack(cls), self._pack(vars(value))
@@ -276,6 +284,11 @@ class Unpacker:
             generator = new_generator(GENERATORS[head])
             load_state(generator, body)
             return generator
+        if kind == "function":
+            code = functions.find_code(head, (each.value for each in self._census.holders.values()))
+            function = types.FunctionType(code, self._unpack(body))
+            function.__defaults__, function.__qualname__ = map(self._unpack, options)
+            return function
         if kind == "instance":
             cls = self._unpack(head)
             if not isinstance(cls, type) or not self._is_record(cls):

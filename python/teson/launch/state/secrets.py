@@ -34,16 +34,16 @@ def is_from_server(text: str | bytes) -> bool:
 def split_at_variable(text: str) -> tuple[str, list[str]] | None:
     """Returns an environment variable whose value is in `text`, and the text around that value."""
     for name, value in os.environ.items() if len(text) >= _VARIABLE_LENGTH_MIN else ():
-        if value in text and _may_be_secret(value):
+        if value in text and may_be_secret(value):
             return name, text.split(value)
     return None
 
 
 def secret_variables() -> dict[str, str]:
     """Returns the variables for which `split_at_variable` searches."""
-    return {name: value for name, value in os.environ.items() if _may_be_secret(value)}
+    return {name: value for name, value in os.environ.items() if may_be_secret(value)}
 
 
-def _may_be_secret(value: str) -> bool:
+def may_be_secret(value: str) -> bool:
     """A path is no secret, and the script may need the old path after the variable has changed."""
     return len(value) >= _VARIABLE_LENGTH_MIN and not os.path.exists(value)

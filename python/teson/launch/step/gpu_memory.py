@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import mmap
-import sys
 import weakref
 from collections.abc import Iterable
 from contextlib import nullcontext
@@ -15,6 +14,7 @@ import torch
 from teson.common.devices import tensor_at
 from teson.launch import Refusal
 from teson.launch.compat import TORCH_SWAPPING
+from teson.launch.runtime.notices import Cost, show
 
 from .rounds import LaneBuffer, Workers
 
@@ -67,10 +67,13 @@ def check_host(tensors: Iterable[torch.Tensor], shards: int, usable: int) -> Non
     """Warns if the host has no room for a snapshot, assuming up to eight shards on the host."""
     size = 3 * sum(each.nbytes for each in tensors if each.requires_grad) * min(8 / shards, 1)
     if size > usable:
-        print(
-            f"warning: a checkpoint or a replacement copies about {size / 1e9:.0f} GB of state (as "
-            f"for AdamW) to host memory, but the job may use {usable / 1e9:.0f} GB; give it more",
-            file=sys.stderr,
+        show(
+            Cost(
+                f"a checkpoint or a replacement copies about {size / 1e9:.0f} GB of state (as "
+                f"for AdamW) to host memory, but the job may use {usable / 1e9:.0f} GB; give it "
+                "more"
+            ),
+            "warning",
         )
 
 
@@ -178,8 +181,10 @@ class LaneMemory:
         size = (self._buffers_max - 1) * buffer.nbytes
         self._workers.warn_once(
             [".grad"],
-            f"has partial sums that wait in host memory (up to {size / 1e9:.1f} GB a worker), "
-            "since the GPU has little to spare. That is slower (docs/guides/launch_gpus.md)",
+            Cost(
+                f"has partial sums that wait in host memory (up to {size / 1e9:.1f} GB a worker), "
+                "since the GPU has little to spare. That is slower (docs/guides/launch_gpus.md)"
+            ),
         )
         # torch rounds pinned memory up to a power of two, and caches that memory. The pinned
         # buffers may take half of `host_bytes`.

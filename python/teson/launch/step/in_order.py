@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 
 from teson.launch import Refusal
+from teson.launch.runtime.notices import Cost
 
 from .rounds import Workers
 
@@ -55,4 +56,4 @@ class Ordering:
         if slowdown > _SLOWDOWN_MAX and workers.step <= _FIRST_STEPS:
             raise Refusal(f"{text}. Move that code between steps, or give --in-order to accept it")
         if workers.leads:
-            workers.warn(f"{text}. To avoid that, move the code between steps")
+            workers.warn(Cost(f"{text}. To avoid that, move the code between steps"))

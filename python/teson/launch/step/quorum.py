@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import os
 import random
-import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -20,8 +19,17 @@ from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
-from teson.launch.runtime import native, notes, settings
+from teson.launch.runtime import native, notes, rollback, settings
 from teson.launch.runtime.heap import map_large_blocks
+from teson.launch.runtime.notices import (
+    Accepted,
+    AsUnderTorchrun,
+    Cost,
+    NotChecked,
+    Notice,
+    accepts_changes,
+    show,
+)
 from teson.launch.runtime.process import (
     Process,
     is_deterministic,
@@ -132,7 +140,7 @@ class Quorum(Workers):
             arithmetic += f", context parallelism {self.context_parallel}"
         if not is_deterministic():
             arithmetic += ", nondeterministic kernels"
-            print("teson: --no-deterministic: audits and repeatable bits are off", file=sys.stderr)
+            show(Accepted("--no-deterministic: audits and repeatable bits are off"))
         self.arithmetic = arithmetic
         self._witness = Witness(self._process, arithmetic, script.fingerprint)
         self._sources = source_digests(self._process.settings["script.command"])
@@ -148,7 +156,7 @@ class Quorum(Workers):
     def resume(self, saved: ValueReader) -> None:
         if edits := describe_edits(self._sources, saved.skeleton["sources"]):
             self._library.teson_script_note(f" (note: {edits})".encode(errors="replace"))
-            self._witness.warnings.append(edits)
+            self._witness.warnings.append(NotChecked(edits))
         self._compare_settings(saved.skeleton["settings"])
         if self._process.is_following:  # The native side checks a follower against the leader.
             self._flush_warnings(speaks=True)
@@ -163,7 +171,7 @@ class Quorum(Workers):
         changes = settings.changes(saved, self._settings)
         text = "; ".join(changes.values())
         is_resume = not self._process.is_following
-        is_accepted = is_resume and "TESON_ACCEPT_CHANGES" in os.environ
+        is_accepted = is_resume and accepts_changes()
         if not is_accepted and not all(map(settings.is_free, changes)):
             raise Refusal(
                 f"{text}. Undo that, resume the run with --accept-changes, or begin again with "
@@ -172,7 +180,12 @@ class Quorum(Workers):
         self.applies_edits = is_accepted or (is_resume and bool(changes))
         if self.applies_edits:
             self._witness.doubt = "the run takes the changes"
-            self._witness.warnings += changes.values()
+            self._witness.warnings += map(Accepted, changes.values())
+
+    def go_live(self, rounds: int) -> None:
+        """An actor's calls are repeated from its journal, which has its own rules for files."""
+        if rollback.current and self.has_witnesses:
+            rollback.current.go_live(rounds)
 
     def boundary(self, rounds: int) -> None:
         """The native side may save here, admit a replacement, or stop the run.
@@ -221,16 +234,25 @@ class Quorum(Workers):
         self._barrier()
         if self._is_gpu and is_deterministic() and torch.backends.cudnn.benchmark:
             torch._C._set_cudnn_benchmark(False)
-            print("teson: cudnn.benchmark needs --no-deterministic, so it is off", file=sys.stderr)
+            show(Cost("cudnn.benchmark needs --no-deterministic, so it is off"))
         digests = round_.item_digests()
         self._witness.before(round_, digests, self.rehearses)
         self._end_rehearsal_if_over()
         skipped = self._witness.skipped_value(round_) if self.rehearses else None
         values = [skipped] if skipped else self._run(round_, digests)
+        if round_.kind not in (RoundKind.accumulate, RoundKind.map):
+            self.settle(round_, values, None)
+        return values
+
+    def settle(self, round_: Round, values: list[bytes], gradient_digest: int | None) -> None:
+        """The witness must not see a discarded pass, which depends on the number of workers."""
+        if gradient_digest is not None:
+            self._witness.on_gradient(gradient_digest)
+            if rollback.current:
+                rollback.current.end_step()
         self._witness.after(round_, values, self.step)
         self._end_rehearsal_if_over()
         self._flush_warnings(self.leads)
-        return values
 
     def first_version(self) -> int:
         has_begun = self.replayed_step or notes.path_of("workers", per_session=False).exists()
@@ -298,10 +320,9 @@ class Quorum(Workers):
         self._has_ended = True
         self._library.teson_script_end(_claims({"call": "the end of the script"}))
 
-    def warn(self, text: str) -> None:
+    def warn(self, notice: Notice) -> None:
         if self._process.shard == 0:
-            with self._process.output.aside():
-                super().warn(text)
+            self._process.warn(notice)
 
     @contextmanager
     def repeating(self) -> Iterator[None]:
@@ -340,6 +361,8 @@ class Quorum(Workers):
     def _barrier(self) -> None:
         """Waits for the other shards of this replica."""
         self._check_caller()
+        if rollback.current:
+            rollback.current.stamp()
         if self.sharding:
             self.sharding.barrier()
 
@@ -427,6 +450,8 @@ class Quorum(Workers):
             result = self._round.compute(item)
         self._logs.flush(self._is_repeated)
         appends.current.end_stretch()  # No other worker has run this item.
+        if rollback.current:
+            rollback.current.stamp()
         if gradient:
             self._memory.end_pass()
         return result
@@ -461,11 +486,8 @@ class Quorum(Workers):
             )
 
     def _warn_of_file(self, problem: str) -> None:
-        with self._process.output.aside():  # Perhaps no other worker knows of the problem.
-            super().warn(
-                f"{problem}. Write to it only on the main process "
-                "(docs/reference/launch.md#the-main-process)"
-            )
+        remedy = "Write to it only on the main process (docs/reference/launch.md#the-main-process)"
+        self._process.warn(AsUnderTorchrun(f"{problem}. {remedy}"))
 
     def on_take_buffer(self, buffer: Any) -> None:
         buffer[0] = self._memory.hold(self._memory.open.flat)
@@ -489,7 +511,7 @@ class Quorum(Workers):
             )
         if self.replicas == 1:
             raise Refusal(text)
-        self.warn(text)  # An audit can tell a nondeterministic kernel from a faulty GPU.
+        self.warn(NotChecked(text))  # An audit can tell such a kernel from a faulty GPU.
 
     def on_take_gradient(self, address: int, metrics: Any) -> None:
         """Gives the script the committed sum, and fills in the step's metrics."""
@@ -497,7 +519,6 @@ class Quorum(Workers):
         self._process.may_not_fit = self._process.is_first_try
         self._process.is_first_try = False
         metrics[0] = self._round.take_gradient(self._flat(address), self._values())
-        self._witness.on_gradient(metrics[0].gradient_digest)
         if self.call and not metrics[0].is_empty:
             self.call.outcome.gradients.append(metrics[0].gradient_digest)
 
@@ -511,6 +532,8 @@ class Quorum(Workers):
         """Returns the state to save, and starts the witness of the step after it."""
         if self.has_witnesses:
             self._witness.record(self.step, writes=self._process.shard == 0)
+            if rollback.current and self._process.shard == 0:
+                rollback.current.begin(self._rounds)
         state = self._script.save() | {"sources": self._sources, "settings": self._settings}
         packed = ValueWriter(state, "the kept state", keeps_shards=True)
         if self.sharding:
@@ -539,6 +562,9 @@ class Quorum(Workers):
         self._logs.flush(is_repeating=False)
         if writer.current:
             writer.current.drop()
+        if rollback.current:
+            rollback.current.stamp()
+            rollback.current.is_recording = False
         run_exit_handlers()
 
     def on_flip_bit(self, key: int) -> None:

@@ -9,16 +9,17 @@ from __future__ import annotations
 import dataclasses
 import enum
 import functools
-import sys
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Callable, NamedTuple, Protocol, TypeVar
 
 import torch
 
+from teson.launch import Refusal
 from teson.launch.calls import Call
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.runtime.native import StepMetrics
+from teson.launch.runtime.notices import Accepted, Notice, accepts_changes, show
 from teson.launch.state.census import listed
 from teson.launch.state.values import Digests, TensorNames, ValueReader, digest, on_host
 
@@ -195,6 +196,9 @@ class Workers:
 
         Raises Refusal if the script's settings differ from the saved ones."""
 
+    def go_live(self, rounds: int) -> None:
+        """The script has reached the state that was saved after so many `rounds`, or its start."""
+
     def boundary(self, rounds: int) -> None:
         """Marks a boundary between rounds. `rounds` is the number of the run's rounds so far."""
 
@@ -227,15 +231,23 @@ class Workers:
     def leave_loop(self) -> None:
         """The script has left an outermost loop."""
 
-    def warn(self, text: str) -> None:
-        """Shows a warning that the other workers may not have."""
-        print(f"teson: {text}", file=sys.stderr)
+    def stop_unless_accepted(self, problem: str) -> None:
+        """Ends the run, since its result may be wrong from here on. The user may accept that."""
+        if accepts_changes() or self.replayed_step:
+            self.warn(Accepted(problem))
+            return
+        with self.ending_at_refusal():
+            raise Refusal(f"{problem}. To go on regardless, give --accept-changes")
 
-    def warn_once(self, names: list[str], problem: str) -> None:
+    def warn(self, notice: Notice) -> None:
+        """Shows a warning that the other workers may not have."""
+        show(notice)
+
+    def warn_once(self, names: list[str], problem: Notice) -> None:
         """Prints a warning on the leader, for the variables that no earlier warning has named."""
         if self.leads and (new := [name for name in names if name not in self._named]):
             self._named.update(new)
-            self.warn(f"{listed(new)} {problem}")
+            self.warn(type(problem)(f"{listed(new)} {problem}"))
 
     def repeating(self) -> AbstractContextManager[None]:
         """Surrounds items that are computed again, whose output is not shown."""
@@ -255,6 +267,9 @@ class Workers:
 
     def end(self) -> None:
         """The script has ended."""
+
+    def settle(self, round_: Round, values: list[bytes], gradient_digest: int | None) -> None:
+        """Takes the final results of a round of `job.accumulate` or `job.map`, after its review."""
 
     def report_validation_loss(self, loss: float) -> None:
         """Adds the loss to the run's records at the present step."""

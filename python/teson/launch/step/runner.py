@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 import json
 import os
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -21,6 +20,7 @@ from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
+from teson.launch.runtime.notices import Cost, NotChecked, show
 from teson.launch.splitting.items import run_split
 from teson.launch.state.attributes import unkept_attributes
 from teson.launch.state.isolation import Changes, ItemIsolation, no_changes, written_in
@@ -33,7 +33,7 @@ from .position import took_another_path
 from .rounds import Claims, Item, Round, RoundKind, Version, Workers
 from .script_state import ScriptState
 from .sharding import ParameterSharding
-from .side_effects import SideEffects
+from .side_effects import SideEffects, unshared_in
 from .training_step import TrainingStep
 
 T = TypeVar("T")
@@ -173,7 +173,7 @@ class StepRunner:
         if not self._is_checked:
             self.registry.check()
             for loss in losses(optional_groups(compat)) if self.workers.leads else ():
-                self.workers.warn(loss)
+                self.workers.warn(NotChecked(loss))
             self._is_checked = True
         claims["the trainable parameters"] = digest(repr(step.gradients.layout()))
         is_computed = self.workers.may_restart and not self.script.position.target
@@ -195,6 +195,8 @@ class StepRunner:
             ordering.note(claims["the code"], step.cause_of_order, len(items))
         if amended := step.review():
             self.script.position.frames[-1].amend(amended)
+        if is_computed:
+            self.workers.settle(round_, amended or results, step.gradient_digest)
         values = step.finish(results)
         if overlap:
             self._may_overlap = step.gradients.may_overlap
@@ -215,15 +217,10 @@ class StepRunner:
         self.script.join()
         return self.script.version >= Version.DEALT_BATCHES
 
-    def load_round(
-        self, count: int, identity: int, load: Callable[[int], bytes]
-    ) -> list[bytes] | None:
+    def load_round(self, count: int, identity: int, load: Callable[[int], bytes]) -> list[bytes]:
         """Calls `load` for each item of the coming step, on the worker that will compute the item.
 
-        Returns all results, or None on a worker that fast-forwards. `identity` is a digest of the
-        items' indices."""
-        if self.script.position.target:
-            return None
+        Returns all results. `identity` is a digest of the items' indices."""
         claims: Claims = {"call": "the loading of a step's batches", "their indices": identity}
         items = [None] * count
         return self.script.load(Round(RoundKind.load, claims, items, lambda x: load(x.number)))
@@ -312,14 +309,17 @@ class StepRunner:
         is_forced = is_computed and in_order.IS_FORCED and kind == RoundKind.map
         ordered = compute_in_order(is_repeat=False) if is_forced else []
         run = pass_on if ordered else compute_and_free
-        serialized = self.script.run(Round(kind, claims, items, run, is_continued=first > 0))
+        round_ = Round(kind, claims, items, run, is_continued=first > 0)
+        serialized = self.script.run(round_)
         values, reports = _unpacked(serialized, self.workers.device)
-        has_written = is_computed and not ordered and written_in(reports)
-        if has_written or not effects.review(reports, observe if is_computed else None):
+        needs_order = is_computed and not ordered and (written_in(reports) or unshared_in(reports))
+        if needs_order or not effects.review(reports, observe if is_computed else None):
             serialized = compute_in_order(is_repeat=True)
             self.script.position.frames[-1].amend(serialized)
             values, reports = _unpacked(serialized, self.workers.device)
             effects.review(reports, observe)
+        if is_computed and kind == RoundKind.map:
+            self.workers.settle(round_, serialized, None)
         effects.finish(reports)
         isolation.merge(reports)
         self.script.surroundings.release()
@@ -404,7 +404,7 @@ class StepRunner:
         if count <= wanted - wanted // self.workers.replicas:
             raise Refusal(problem)
         if count < wanted:
-            print(f"warning: {problem}. Some only hold their shard", file=sys.stderr)
+            show(Cost(f"{problem}. Some only hold their shard"), "warning")
 
     def check_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Raises Refusal if this optimizer's step would bypass the job, or be lost in a restart."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
@@ -11,6 +10,7 @@ from teson.launch.data import accelerators
 from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.files import private_copies, results
 from teson.launch.runtime import process, randomness
+from teson.launch.runtime.notices import Cost, show
 from teson.launch.state.comparison import ComparedState
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import Digests, TensorNames, ValueReader, as_data, digest, is_data
@@ -88,6 +88,7 @@ class ScriptState:
         if results.current:
             results.current.go_live()
             process.worker().is_restarting = False
+        self._workers.go_live(self._rounds + self._broadcasts)
 
     def was_saved_without(self, name: str) -> bool:
         """Whether this worker is to load a state of format 1 that has no object of this name."""
@@ -134,11 +135,12 @@ class ScriptState:
         frame = self.position.frames[0]
         if frame.logged_bytes >= _LOGGED_BYTES_WARNING and not self._has_warned_of_log:
             self._has_warned_of_log = True
-            print(
-                "teson: the values of calls outside job.steps(), and the results of earlier loops, "
-                f"add {frame.logged_bytes >> 20} MiB to every later checkpoint. Return less, or "
-                "wrap the loop over epochs in job.steps() too",
-                file=sys.stderr,
+            show(
+                Cost(
+                    "the values of calls outside job.steps(), and the results of earlier loops, "
+                    f"add {frame.logged_bytes >> 20} MiB to every later checkpoint. Return less, "
+                    "or wrap the loop over epochs in job.steps() too"
+                )
             )
         return values
 

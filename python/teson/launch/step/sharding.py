@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import gc
-import sys
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -13,6 +12,7 @@ from typing import Any, Callable
 import torch
 
 from teson.launch import Refusal
+from teson.launch.runtime.notices import Cost, show
 from teson.launch.state.model_index import power_iteration_vectors
 from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.plain_weights import plain_weights
@@ -138,11 +138,13 @@ class ParameterSharding:
         self._model_elements = max(self._model_elements, total)
         if len(names) > 1 and max(loads) * len(loads) > _IMBALANCE_MAX * total:
             largest = max(names, key=lambda storage: storage.elements // len(storage.owners))
-            print(
-                f"warning: whole parameters cannot be balanced over {len(loads)} shards: one holds "
-                f"{max(loads) * len(loads) / total:.1f} times its share. {names[largest]} "
-                f"alone is {largest.elements / total:.0%} of the model",
-                file=sys.stderr,
+            show(
+                Cost(
+                    f"whole parameters cannot be balanced over {len(loads)} shards: one holds "
+                    f"{max(loads) * len(loads) / total:.1f} times its share. {names[largest]} "
+                    f"alone is {largest.elements / total:.0%} of the model"
+                ),
+                "warning",
             )
 
     def check_sources(self, kept: TensorNames) -> None:

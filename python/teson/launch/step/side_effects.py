@@ -31,6 +31,7 @@ from teson.launch import Refusal, compat
 from teson.launch.calls import Failure
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
 from teson.launch.files.open_logs import without_logs
+from teson.launch.runtime.notices import AsUnderTorchrun, NotChecked, Notice
 from teson.launch.state.census import (
     Census,
     Place,
@@ -60,6 +61,7 @@ from teson.launch.state.isolation import Backup, Changes
 from teson.launch.state.merging import RULES, are_close, in_full, predictions
 from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.registry import StateRegistry
+from teson.launch.state.stamps import backward_hooks
 from teson.launch.state.values import change_marker, is_data
 
 from .rounds import RoundKind, Workers, is_power_of_two
@@ -70,6 +72,7 @@ _TRIAL_SPACING = 8  # The step number grows by about this factor between periodi
 _TRIAL_ITEMS = 4  # A trial takes this many items, and then all if a merge rule is still ambiguous.
 _FAR_AHEAD = 1_000_003  # A trial adds this to a counter, to pass thresholds such as a warm-up.
 _TOO_LARGE = ("too large",)  # This marker replaces a value that is too large to send.
+_UNSHARED = "unshared"  # In an item's report: the names of changes that cannot be sent.
 _REPLACED = "replaced"  # This ends the label of a place within an object that the items replace.
 
 # An effect is a holder's path, the changed key, the new value, and the old value if it is a scalar.
@@ -123,7 +126,7 @@ class SideEffects:
         self._labels: dict[Place, Path] = {}  # each place's key in `Findings.rules`
         self._final: Values | None = None  # the values after all items, if all ran here in order
         self._merged: Values = {}  # what `review` has found for `finish` to assign
-        self._dropped: list[Place] = []  # the places whose values were too large to send
+        self._has_unshared = False  # whether an item has made a change that cannot be sent
         self._is_ahead = False  # True while an item runs with advanced counters and has not raised.
         self._inputs: dict[int, Backup] = {}  # the original inputs that items changed in place
         self._written: set[Holder] = set()  # large tensors, of which the census has no copy
@@ -154,7 +157,7 @@ class SideEffects:
         changed = self.census.changed(self._is_thorough)
         if not self._is_alone and (tables := _undo_tables(changed)):
             report.update(tables=tables, is_cumulative=False)  # See witness.py.
-        effects = self._take_back(changed)
+        effects = self._take_back(changed, report)
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
             self._final = self._latest
@@ -167,7 +170,6 @@ class SideEffects:
     def in_order(self, is_repeat: bool) -> Iterator[None]:
         """Surrounds all items of the round, which every worker computes as a single one would."""
         self._is_alone = self._runs_in_order = True
-        self._dropped = []
         if is_repeat:
             with self._repeating():
                 yield
@@ -230,7 +232,7 @@ class SideEffects:
             else:
                 raise
 
-    def _take_back(self, changed: list[Holder]) -> list[Effect]:
+    def _take_back(self, changed: list[Holder], report: Changes) -> list[Effect]:
         """Undoes an item's changes and returns them, except for those that must stay."""
         values: Values = {}
         for holder in changed:
@@ -247,50 +249,75 @@ class SideEffects:
         staying += (
             each for each in values if each[0].scope() in packer.private and not _is_trl_sum(*each)
         )
-        self._latest = {place: new for place, new in values.items() if place not in staying}
-        effects = [
-            (holder.path(), key, packer.packed.get((holder, key), _TOO_LARGE), _scalar(old))
-            for (holder, key), old in recorded_at(self._latest).items()
-        ]
-        # A dict's key order is not sent. A single worker restores the order after the entries.
-        tables = (each for each in changed if type(each) is Table and each.is_reordered())
-        orders: Values = {(each, ORDER): list(each.read()) for each in tables}
-        if self._is_alone:
-            self._latest |= orders
-        grown = [place for place, new in self._latest.items() if type(new) is Appended]
-        assign_all(recorded_at(self._latest) | dict.fromkeys(grown, Appended([])))
         setups = []
         for place in staying:
             is_harmless = packer.objects.get(place) and type(place[0]) is not Cursor
             if is_harmless or self._is_setup(*place, values[place]):
                 setups.append(place)
-        if not self._is_alone:
+        # A dict's key order is not sent. It is restored after the entries.
+        tables = (each for each in changed if type(each) is Table and each.is_reordered())
+        orders: Values = {(each, ORDER): list(each.read()) for each in tables}
+        if self.workers.count > 1:
             unshared = [place for place in staying if place not in setups]
-            self._refuse_iterators(unshared)
-            self._warn(list(orders), "got another order of keys on one worker only")
-            problem = "cannot be shared with the others. --in-order avoids that"
-            if self.findings.has_threads:  # A callback's data still travels with its event.
-                problem = "may not reach the others, since a thread of the script may be using it"
-            self._warn(unshared, f"changed on one worker only, and {problem}")
-        undone = {holder for holder, _ in grown}
-        self.census.accept(
-            [each for each in changed if each not in undone], bool(self._is_thorough)
-        )
-        for holder, _ in grown:
+            large = [
+                place for place in values if place in packer.too_large and place not in staying
+            ]
+            is_undone = self._report_unshared(unshared, large, list(orders), report)
+            if is_undone:  # A flag and what it stands for are made again together.
+                staying = setups = [place for place in setups if not _can_undo(place[0])]
+
+        self._latest = {place: new for place, new in values.items() if place not in staying}
+        effects = [
+            (holder.path(), key, packer.packed.get((holder, key), _TOO_LARGE), _scalar(old))
+            for (holder, key), old in recorded_at(self._latest).items()
+        ]
+        if self._is_alone or _UNSHARED in report:
+            self._latest |= orders
+        grown = [place for place, new in self._latest.items() if type(new) is Appended]
+        assign_all(recorded_at(self._latest) | dict.fromkeys(grown, Appended([])))
+        lists = {holder for holder, _ in grown}
+        self.census.accept([each for each in changed if each not in lists], bool(self._is_thorough))
+        for holder in lists:
             self.census.note_undone(holder)
         for holder, key in setups:
             holder.changes[key] = Change.UNUSED
         return effects
 
-    def _refuse_iterators(self, unshared: list[Place]) -> None:
-        """An iterator cannot be rewound, so the round cannot be computed again in order."""
-        names = [holder.name(key) for holder, key in unshared if type(holder) is Cursor]
-        if names and self.kind == RoundKind.accumulate and not self.findings.has_threads:
+    def _report_unshared(
+        self, staying: list[Place], large: list[Place], orders: list[Place], report: Changes
+    ) -> bool:
+        """Asks for the round to be computed in order if an item's changes cannot be sent.
+
+        Returns whether the `staying` places must be undone for that. Raises Refusal if there is no
+        exact way."""
+        if self.kind == RoundKind.once:
+            if large:
+                raise Refusal(
+                    f"code on the leader changes {listed(_names(large))} by more than the other "
+                    "workers can get. Make that change in code that all workers run, such as a "
+                    "callback's on_step_end, or write the data to a file"
+                )
+            self._warn(staying + orders, AsUnderTorchrun("changed on one worker only, the leader"))
+            return False
+        if self.findings.has_threads and not self._is_alone:
+            problem = "may not reach the others, since a thread of the script may be using it"
+            self._warn(staying, NotChecked(f"changed on one worker only, and {problem}"))
+        if self.findings.has_threads:  # The changes may be that thread's.
+            staying = []
+        if names := _names(staying + large + orders):
+            report.update({_UNSHARED: listed(names), "is_cumulative": False})  # See witness.py.
+            self._has_unshared = True
+        if self._is_alone:
+            return False
+        if lasting := [place for place in staying if not _can_undo(place[0])]:
+            verb = "advances" if type(lasting[0][0]) is Cursor else "writes to"
             raise Refusal(
-                f"a microbatch advances {listed(names)}, and each worker would get the same "
-                "values. Take them between steps, or give --in-order, with which every worker "
-                "computes all microbatches"
+                f"a microbatch {verb} {listed(_names(lasting))}, which can be neither undone nor "
+                "shared with the other workers. Do that between steps, or give --in-order, with "
+                "which every worker computes all microbatches"
             )
+        # The census cannot remove a new backward hook, so a flag that may stand for it must stay.
+        return bool(staying) and not backward_hooks(self.registry)
 
     def _staying(self, values: Values, objects: dict[Place, bool]) -> list[Place]:
         """Returns the places whose changes stay on this worker instead of being undone and sent.
@@ -350,20 +377,15 @@ class SideEffects:
         self.census.unrecorded.clear()  # The run may have grown.
         if self._is_thorough is None:
             self.census.update(is_thorough=False)
-        dropped = self._unpack(reports)
+        unknown = self._unpack(reports)
         if observe and not is_complete and not self._are_independent(observe):
             return False
         self._merged = self._merge()
-        for holder, key in list(filter(self._goes_with_dropped, self._merged)):
-            del self._merged[holder, key]
-            dropped.append(holder.name(key))
         if observe:
-            self.workers.warn_once(
-                dropped,
-                "changed in a microbatch or on the leader, but is too large to be shared, or "
-                "unknown to the other workers, or has changed together with such a value. Later "
-                "code may see its old value",
+            problem = (
+                "changed in a microbatch, but only the worker that computed it has that object"
             )
+            self.workers.warn_once(unknown, AsUnderTorchrun(problem))
         return True
 
     def shared_dependence(self, reports: list[Changes]) -> str:
@@ -387,8 +409,10 @@ class SideEffects:
         """Applies the changes that `review` has merged, or raises a failed item's exception."""
         self.workers.warn_once(
             [name for each in reports for name in each.get("tables", ())],
-            "is recomputed for each microbatch. If it depends on earlier inputs, as with dynamic "
-            "RoPE scaling, only one worker or --in-order gives plain Python's result",
+            AsUnderTorchrun(
+                "is recomputed for each microbatch. If it depends on earlier inputs, as with "
+                "dynamic RoPE scaling, only one worker or --in-order gives plain Python's result"
+            ),
         )
         assign_all(self._merged)
         # A round is part of a reference cycle, and must not keep activations until a collection.
@@ -402,9 +426,10 @@ class SideEffects:
             self.workers.call.fail_round(failure)
 
     def _unpack(self, reports: list[Changes]) -> list[str]:
-        """Reads the items' changes into `_by_item`, and returns the names of dropped variables."""
+        """Reads the items' changes into `_by_item`, and returns those that this worker lacks."""
         cumulative = [n for n, each in enumerate(reports) if each.get("is_cumulative")]
-        dropped = []
+        unknown = []
+        incomplete = set()
         unpacker = Unpacker(self.census)
         find = functools.cache(self._find)  # Hundreds of items change the same few variables.
         for number in range(max(cumulative, default=0), self.count):
@@ -412,9 +437,8 @@ class SideEffects:
             for path, key, packed, start in reports[number].get("effects", ()):
                 try:
                     holder, old, summed = find(path, key)
-                    if packed == _TOO_LARGE:
-                        dropped.append(holder.name(key))
-                        self._dropped.append((holder, key))
+                    if packed == _TOO_LARGE:  # A restart is replaying a round that ran in order.
+                        incomplete.add(holder.scope())
                         continue
                     new = unpacker.change(holder, packed)
                     if summed is not None and start is not None:
@@ -425,16 +449,15 @@ class SideEffects:
                         self._by_item[holder, key] = [old] * self.count
                     self._by_item[holder, key][number] = new
                 except KeyError:
-                    dropped.append(".".join(map(str, (*path, key))))
+                    unknown.append(".".join(map(str, (*path, key))))
         # The rules learnt for an object that the items replace must not apply to its successor.
         for holder, key in self._labels:
             if (holder.parent, holder.key) in self._labels and not _is_trl_sum(holder, key):
                 self._labels[holder, key] += (_REPLACED,)
-        incomplete = {holder.owner() for holder, _ in self._dropped}
-        for place in list(self._by_item):  # The length of a module's table goes with the table.
-            if _is_of_module(place) and place[0].owner() in incomplete:
+        for place in list(self._by_item):  # The length of a table goes with the table.
+            if place[0].scope() in incomplete and not _is_trl_sum(*place):
                 del self._by_item[place]
-        return dropped
+        return unknown
 
     def _find(self, path: Path, key: Hashable) -> tuple[Holder, Any, Any]:
         """Labels a changed variable. Returns its holder, its value, and that as a known sum."""
@@ -442,19 +465,6 @@ class SideEffects:
         old = holder.get(key)
         label = self._labels[holder, key] = _label(holder, path, key)
         return holder, old, _scalar(old) if self.findings.rules.get(label) == ["sum"] else None
-
-    def _goes_with_dropped(self, place: Place) -> bool:
-        """Whether a change may describe one that was dropped, as a length describes its table."""
-        holder = place[0]
-        keys = [key for other, key in self._dropped if other.scope() is holder.scope()]
-        if not keys or _is_trl_sum(*place):
-            return False
-        if self.kind == RoundKind.once:  # The leader keeps its changes, and kept state must agree.
-            return holder.path()[0] not in self.registry.objects
-        # A meter goes on, unless it may be the index of a growing collection.
-        is_sum = self.findings.rules.get(self._labels[place]) == ["sum"]
-        is_growing = any(type(key) is not str or key == WHOLE for key in keys)
-        return not is_sum or is_growing or isinstance(holder.value, set)
 
     def _rules_of(self, place: Place) -> list[str]:
         if _is_trl_sum(*place):
@@ -557,8 +567,10 @@ class SideEffects:
             self.findings.rules[self._labels[place]] = [_default_rule(place)]
         self._warn(
             timers,
-            "differs each time that a microbatch runs, as a timer does, so Tesón could not check "
-            "how to merge it. A list gets all appends, and anything else its last change",
+            NotChecked(
+                "differs each time that a microbatch runs, as a timer does, so Tesón could not "
+                "check how to merge it. A list gets all appends, and anything else its last change"
+            ),
         )
         return [place for place in unmerged if place not in timers]
 
@@ -574,15 +586,14 @@ class SideEffects:
         with self._repeating():
             self._runs_in_order = True
             in_order = [observe(number) for number in range(count)]
-            # Activations must not outlive their item.
-            observed = {p: new for p, new in self._latest.items() if p not in self._dropped}
+            observed = self._latest
             self._runs_in_order = False
             for number in sorted({1, count - 1}):
                 alone = observe(number)
                 # A result that does not even repeat, as with a clock, proves nothing.
                 if alone != in_order[number] and alone == observe(number):
                     return None
-        return observed
+        return None if self._has_unshared else observed
 
     def _changes_alone(self, observe: Observe, count: int) -> list[Values]:
         """Returns the changes that each of the first `count` items makes on this worker."""
@@ -615,8 +626,22 @@ class SideEffects:
                 return found
         return None
 
-    def _warn(self, places: list[Place], problem: str) -> None:
-        self.workers.warn_once([holder.name(key) for holder, key in places], problem)
+    def _warn(self, places: list[Place], problem: Notice) -> None:
+        self.workers.warn_once(_names(places), problem)
+
+
+def unshared_in(reports: list[Changes]) -> str:
+    """Returns why the items need their order if one has changed what it cannot send, or ""."""
+    names = next((each[_UNSHARED] for each in reports if _UNSHARED in each), "")
+    return names and f"a microbatch leaves a change in {names} that other workers cannot get"
+
+
+def _names(places: list[Place]) -> list[str]:
+    return [holder.name(key) for holder, key in places]
+
+
+def _can_undo(holder: Holder) -> bool:
+    return type(holder) is not Cursor and (type(holder) is not Array or bool(holder.recorded))
 
 
 def needs_merging(reports: list[Changes]) -> bool:
@@ -658,10 +683,6 @@ def _is_trl_sum(holder: Holder, key: Hashable) -> bool:
     places = [(holder, key), *holder.lineage()]
     owners = (owner.value for owner, name in places if name in compat.TRL_SUMS)
     return any(is_declared(each, frozenset(["trl"])) for each in owners)
-
-
-def _is_of_module(place: Place) -> bool:
-    return isinstance(place[0].owner().value, torch.nn.Module)
 
 
 def _old(place: Place) -> Any:

@@ -36,7 +36,10 @@ def migrate(saved: ValueReader, registry: StateRegistry) -> None:
     for name in ("accelerators", "dealing", "dealt", "files", "settings", "sources", "structure"):
         state.setdefault(name, {})
     if surroundings := state.setdefault("surroundings", None):
-        surroundings.setdefault("census", None)  # Format 2 has none.
+        census = surroundings.setdefault("census", None)  # Format 2 has none.
+        if census and census.pop("has_tokens", False):  # Tokens were listed among the lost values.
+            census["private"] = census["lost"]
+            census["lost"] = []
         surroundings.setdefault("effects", ({}, {}))
         surroundings.setdefault("order", ([], {}))
         surroundings.setdefault("batch_makers", {})

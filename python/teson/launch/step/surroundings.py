@@ -1,4 +1,4 @@
-"""Saves and restores the state that a script has not kept, and warns of state that is lost."""
+"""Saves and restores the state that a script has not kept, and names the state that is lost."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from teson.launch import NamedObjects, StateDict
 from teson.launch.data.batch_makers import find_batch_makers, unrecorded_changes
 from teson.launch.data.sources import DataSources, Progress
 from teson.launch.runtime.analysis import tolerating_errors
+from teson.launch.runtime.notices import AsUnderTorchrun, Cost, NotChecked
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found, FoundState
@@ -144,11 +145,17 @@ class Surroundings:
     def _look(self) -> Found:
         self._update(is_thorough=True)
         found = self._found.save()
-        reason = ", since a server's token is never saved" if found.has_tokens else ""
+        problem = f"changed by step {self._workers.step}, but a restart would lose that"
+        self._workers.warn_once(
+            found.private,
+            NotChecked(
+                f"{problem}, since a server's token is never saved. If the results depend on it, "
+                f"{self._registry.advice()}"
+            ),
+        )
         self._workers.warn_once(
             found.lost,
-            f"changed by step {self._workers.step}, but a restart would lose that{reason}. If the "
-            f"results depend on it, {self._registry.advice()}",
+            Cost(f"{problem}, and so would stop. To avoid that, {self._registry.advice()}"),
         )
         return found
 
@@ -157,12 +164,16 @@ class Surroundings:
         found = self._look()
         self._workers.warn_once(
             self._found.cut_short(),
-            "is too long to be watched in full. Changes inside its later entries are not saved",
+            NotChecked(
+                "is too long to be watched in full. Changes inside its later entries are not saved"
+            ),
         )
         self._workers.warn_once(
             unrecorded_changes(),
-            "has changed while its loader was being read, so this checkpoint may not resume. Make "
-            "the change between epochs, or use job.batched() with num_workers=0",
+            NotChecked(
+                "has changed while its loader was being read, so this checkpoint may not resume. "
+                "Make the change between epochs, or use job.batched() with num_workers=0"
+            ),
         )
         return {
             "sources": self.sources.save(self._scopes[-1].variables()),
@@ -192,7 +203,7 @@ class Surroundings:
         load_addresses(self.census, saved.get("addresses", []))
 
     def load(self, saved: StateDict, failed: list[str]) -> None:
-        """Restores the found state. Warns of values that differ, and of the `failed` sources."""
+        """Restores the found state. Stops if a value differs, or a source has `failed`."""
         self._goal = {}
         _, self.findings.next_trials = saved["effects"]
         self.findings.dependences, self.ordering.streaks = saved["order"]
@@ -209,13 +220,12 @@ class Surroundings:
                     if applies
                     else ". The run keeps its values, unless you give --accept-changes"
                 )
-                self._workers.warn("; ".join(edits[:_EDITS_SHOWN]) + ending)
+                self._workers.warn(AsUnderTorchrun("; ".join(edits[:_EDITS_SHOWN]) + ending))
         unrelated = self._scopes[-1].source.unrelated
         if failed := [name for name in failed if name not in unrelated]:
-            self._workers.warn(
+            self._workers.stop_unless_accepted(
                 f"the restart at step {self._workers.step} has not restored {listed(failed)}. If "
-                "the results depend on it, they will differ from those of an undisturbed run; "
-                f"{self._registry.advice()}"
+                f"the results depend on it, {self._registry.advice()}"
             )
 
     def load_within(self, part: object) -> None:

@@ -55,7 +55,7 @@ from .rounds import (
     sum_in_order,
 )
 from .sharding import ParameterSharding
-from .side_effects import SideEffects, needs_merging
+from .side_effects import SideEffects, needs_merging, unshared_in
 
 _LATE = "changed late"  # In an item's report: a parameter whose summed gradient is incomplete.
 
@@ -100,6 +100,7 @@ class TrainingStep:
         self._earlier = EarlierGradients(parameters, self.gradients, workers, len(items))
         models = list(registry.of_type(torch.nn.Module).values())
         self._experts = ExpertRouting(models if self._index.has_experts else [], workers)
+        self.gradient_digest: int | None = None  # of the latest sum
         self._values: list[Any] = []
         self._changes: list[Changes] = []
         self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
@@ -273,6 +274,7 @@ class TrainingStep:
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
         squares = self.gradients.squares(total)
+        self.gradient_digest = digest(repr(squares))
         optimizers = list(self._registry.of_type(torch.optim.Optimizer).values())
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
         return StepMetrics(
@@ -280,7 +282,7 @@ class TrainingStep:
             math.nan if rate is None else float(rate),
             math.sqrt(math.fsum(squares)),
             sum(map(tokens_in, self._items)),
-            digest(repr(squares)),
+            self.gradient_digest,
             *self._experts.take(routed),
         )
 
@@ -296,7 +298,7 @@ class TrainingStep:
                 return f"{report[USE]} uses .grad in a microbatch"
             if _LATE in report:
                 return f"a second backward() changes the gradient of {report[_LATE]}"
-        return written_in(self._changes)
+        return written_in(self._changes) or unshared_in(self._changes)
 
     @property
     def cause_of_order(self) -> str:

@@ -13,6 +13,7 @@ import torch
 from teson.common.replacing import write_json
 from teson.launch import Refusal
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
+from teson.launch.runtime.notices import NotChecked, Notice
 from teson.launch.runtime.process import Process, is_deterministic
 from teson.launch.state.values import Digests, digest, from_bytes
 
@@ -58,7 +59,7 @@ class Witness:
         self._writes = self._has_stepped = False
         self.doubt = ""  # why a difference need not be the script's fault
         self._latest: dict[object, tuple[int, bytes]] = {}  # step and value, by call of `once`
-        self.warnings: list[str] = []  # for the leader to print
+        self.warnings: list[Notice] = []  # for the leader to print
 
     @property
     def is_active(self) -> bool:
@@ -89,8 +90,10 @@ class Witness:
         arithmetic, expected = json.loads(of_shards(json.dumps(self._read()))[0])
         if not any("the gradient" in each for each in expected):
             self.warnings.append(
-                f"the run has no record of the step after the checkpoint of step {step}, "
-                "so this resume is not checked"
+                NotChecked(
+                    f"the run has no record of the step after the checkpoint of step {step}, "
+                    "so this resume is not checked"
+                )
             )
             return
         self._seen = []
@@ -195,7 +198,7 @@ class Witness:
         """Ends the run, or only warns if there is a `doubt`."""
         text = f"step {self._step + 1} differs in {what} from the run that saved the checkpoint"
         if self.doubt:
-            self.warnings.append(f"{text}. Training goes on, since {self.doubt}")
+            self.warnings.append(NotChecked(f"{text}. Training goes on, since {self.doubt}"))
             return
         self._process.fail(
             Refusal(

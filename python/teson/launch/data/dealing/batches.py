@@ -125,6 +125,11 @@ class DeferredBatch:
             self._value = self.fetched = _UNLOADED
             self.is_requested = False
 
+    def forget(self) -> None:
+        """Drops a batch that was loaded out of order."""
+        self.release()
+        self._own_digest = None
+
     def __reduce_ex__(self, protocol: Any) -> Any:
         raise Refusal(f"a batch that has not been loaded cannot be copied; {LOAD_ALL_REMEDY}")
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import os
 import struct
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -22,19 +21,23 @@ import torch
 from teson.launch import NamedObjects, StateDict
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import notes, process
+from teson.launch.runtime.notices import AsUnderTorchrun, Cost, NotChecked, Notice
 from teson.launch.state.census import listed
 from teson.launch.state.values import as_data, digest, hash_text, is_data, leaves_of
 from teson.launch.state.variables import module_variable
 
 from .batches import LOAD_ALL_REMEDY, DeferredBatch, DeferredList, tokens_in
-from .passes import Plan, dealing, has_fixed_order
+from .passes import DealtPass, Plan, dealing, has_fixed_order
 from .probe import Verdict
 from .streams import StreamPass, StreamReports
+from .watch import LoadWatch
 
 # Returns the numbers that all workers need of a batch. They must be as many for each batch.
 Measure = Callable[[Any], Sequence[float]]
 _UNREPEATABLE = "unrepeatable data"
 _STEPS_BETWEEN_CHECKS_MAX = 64
+_ONE_OWNER = 2  # stands for a step whose batches one worker has loaded, and so in order
+_IN_PLACE = 1  # stands for a load's changes that cannot be undone
 _GUIDE = "docs/reference/launch.md#data-loading"
 
 
@@ -42,6 +45,7 @@ class Runner(Protocol):
     """What a Dealer needs of the StepRunner."""
 
     workers: Any
+    script: Any
 
     def may_deal(self) -> bool: ...
     def locally(self, *key: object) -> AbstractContextManager[None]: ...
@@ -145,7 +149,7 @@ class Dealer:
         if obstacle := self.decisions[key]:
             self.explain(obstacle, is_evaluation)
         elif _request_to_load_all():
-            text = f"warning: TESON_LOAD_ALL comes too late for {name}; {LOAD_ALL_REMEDY}"
+            text = Cost(f"warning: TESON_LOAD_ALL comes too late for {name}; {LOAD_ALL_REMEDY}")
             self._say(("too late", name), text, per_session=True)
         return not obstacle
 
@@ -154,7 +158,7 @@ class Dealer:
         workers = self._runner.workers.count
         if workers > 1 and self._runner.may_deal():
             batches = "every batch of an evaluation" if of_evaluation else "every batch"
-            text = (
+            text = Cost(
                 f"every worker loads {batches}, since {obstacle}. That is {workers} times the "
                 f"loading of a rank under torchrun ({_GUIDE})"
             )
@@ -173,7 +177,7 @@ class Dealer:
         if obstacle:
             self.explain(obstacle)
         else:
-            text = (
+            text = Cost(
                 "every worker reads all rows of the stream, and collates only its own batches. "
                 f"With a map-style data set, {workers} workers would share the reading ({_GUIDE})"
             )
@@ -188,7 +192,7 @@ class Dealer:
             return
         self._changed += new
         self._changed_at = self._runner.workers.step
-        text = (
+        text = AsUnderTorchrun(
             f"loading a batch changes {listed(new)}, but only in the process that loads it, as "
             "under torchrun. That is harmless for a cache, an open file or a statistic. If other "
             "samples depend on it, the result is not that of plain Python; then "
@@ -197,7 +201,7 @@ class Dealer:
         self._say(("loading changes", *new), text, per_session=False)
 
     def _warn_of_randomness(self) -> None:
-        text = (
+        text = AsUnderTorchrun(
             "warning: the collator of a stream has begun to draw random numbers after its first "
             "step. They are not those of plain Python, and the number of workers may change them. "
             f"Use a map-style data set, or {LOAD_ALL_REMEDY} ({_GUIDE})"
@@ -205,34 +209,24 @@ class Dealer:
         self._say("a random collator", text, per_session=False)
 
     def _warn_of_difference(self, name: str, detail: str = "") -> None:
-        cause = "the data set or the collator has state, such as a buffer of earlier samples"
-        if self._changed:
-            cause = f"the cause is {listed(self._changed)}, which loading changes"
-        text = (
+        text = NotChecked(
             f"warning: the same samples of {name} gave two different batches{detail}. Training "
-            f"goes on, but a failure may change bits, and audits skip such batches. If {cause}, "
-            "the result is not that of plain Python even without a failure; then "
-            f"{LOAD_ALL_REMEDY} ({_GUIDE})"
+            "goes on, but a failure may change bits, and audits skip such batches. If the data set "
+            "or the collator has state, the result is not that of plain Python even without a "
+            f"failure; then {LOAD_ALL_REMEDY} ({_GUIDE})"
         )
         self._say(_UNREPEATABLE, text, per_session=False)
 
-    def _warn_of_late_load(self, name: str) -> None:
-        text = (
-            f"warning: a batch of {name} that the loader had read ahead was loaded again, and has "
-            "changed, so the result is not that of plain Python. If the script changes a large "
-            f"array or container of its data in place, assign a new one instead ({_GUIDE})"
-        )
-        if not has_unrepeatable_data():
-            self._say("a late load", text, per_session=False)
+    def _stop_at_difference(self, problem: str) -> None:
+        """Data that never repeats, as with BPE dropout, explains any difference."""
+        if not has_unrepeatable_data() and problem not in self._said:
+            self._said.add(problem)
+            self._runner.workers.stop_unless_accepted(f"{problem} ({_GUIDE})")
 
-    def _say(self, key: object, text: str, per_session: bool) -> None:
-        def say() -> None:
-            with process.worker().output.aside():  # Perhaps no other worker knows.
-                print(f"teson: {text}", file=sys.stderr)
-
+    def _say(self, key: object, notice: Notice, per_session: bool) -> None:
         if key not in self._said:
             self._said.add(key)
-            notes.agree(key, say, per_session)
+            notes.agree(key, partial(process.worker().warn, notice), per_session)
 
     def begin_step(self, batches: list[DeferredBatch], measure: Measure | None = None) -> None:
         """Takes the batches that a loader has just yielded for the coming step."""
@@ -267,11 +261,57 @@ class Dealer:
             return
         if self._coming and self._coming[0] is batches[0]:
             self._coming = []
+        if self._runner.script.position.target:
+            return
+        source = batches[0].source
+        key = "late state", source.name
+        if obstacle := self.decisions.get(key):
+            self.explain(obstacle)
+        owned, changes = self._hold_round(items, batches, measure, is_in_order=bool(obstacle))
+        unknown = {("tried", each) for each in changes - {0, _ONE_OWNER}} - self.decisions.keys()
+        if unknown and _IN_PLACE not in changes and not obstacle:
+            # Loading has assigned variables for the first time, and the order may matter.
+            assert type(source) is DealtPass
+            for undo in filter(None, source.watch.undoing.values()):
+                undo()
+            dealt = [each.digest for each in batches]
+            for each in filter(None, [*batches, _read_ahead(batches)]):
+                each.forget()
+            owned, _ = self._hold_round(items, batches, measure, is_in_order=True)
+            if _ONE_OWNER not in changes:
+                self.decisions |= dict.fromkeys(unknown, "")
+            if dealt != [each.digest for each in batches]:
+                self.decisions[key] = f"a batch of {source.name} depends on the batches before it"
+        if batches[0].early_digest not in (0, batches[0].digest):
+            self._stop_at_difference(
+                f"a batch of {batches[0].source.name} that the loader had read ahead was loaded "
+                "again, and has changed. If the script changes a large array or container of its "
+                "data in place, assign a new one instead"
+            )
+        self._owned[len(items)] = sorted(set(owned))
+        batches[-1].source.expect(self._owned, batches[-1].position + 1)
+        if self._is_check_due():
+            self._check_another(items, owned)
+
+    def _hold_round(
+        self,
+        items: Sequence[Any],
+        batches: list[DeferredBatch],
+        measure: Measure | None,
+        is_in_order: bool,
+    ) -> tuple[list[int], set[int]]:
+        """Returns this worker's indices, and a digest of the variables that each owner changes."""
         owned = []
+        source = batches[0].source
+        watch = source.watch if type(source) is DealtPass else LoadWatch()
+        watch.undoing = {}
         # Plain Python would load the next step's first batch after this step's, in this process.
         # The owner of the first batch does that, since it will probably own that batch too.
         ahead = _read_ahead(batches)
         reads_ahead = len(items) - 1 if self._runner.workers.count == 1 else 0
+        for each in [*batches, ahead] if is_in_order else ():
+            if each:
+                each.fetch()
 
         def load(index: int) -> bytes:
             owned.append(index)
@@ -281,23 +321,25 @@ class Dealer:
             measures = measure(batch.fetch()) if measure else ()
             summary = batch.own_digest(), tokens_in(batch.fetch()), *measures
             early = ahead.own_digest() if index == reads_ahead and ahead and ahead.settings else 0
-            return struct.pack(f"<QQq{len(measures)}d", early, *summary)
+            changes = 0
+            if watch.undoing and self._runner.workers.count > 1:
+                changes = (
+                    digest(sorted(watch.undoing)) if all(watch.undoing.values()) else _IN_PLACE
+                )
+            if changes > _ONE_OWNER and len(owned) == len(items):
+                changes = _ONE_OWNER
+            return struct.pack(f"<QQQq{len(measures)}d", changes, early, *summary)
 
         summaries = self._runner.load_round(len(items), _identity(batches), load)
-        if summaries is None:
-            return
-        layout = struct.Struct(f"<QQq{max(map(len, summaries)) // 8 - 3}d")
+        layout = struct.Struct(f"<QQQq{max(map(len, summaries)) // 8 - 4}d")
+        found = set()
         for batch, summary in zip(batches, layout.iter_unpack(b"".join(summaries))):
-            early, batch.digest, batch.tokens, *batch.measures = summary
+            changes, early, batch.digest, batch.tokens, *batch.measures = summary
+            found.add(changes)
             batch.announced_after = self._boundaries
-            if early and ahead and not ahead.early_digest:
+            if early and ahead and (is_in_order or not ahead.early_digest):
                 ahead.early_digest = early
-        if batches[0].early_digest not in (0, batches[0].digest):
-            self._warn_of_late_load(batches[0].source.name)
-        self._owned[len(items)] = sorted(set(owned))
-        batches[-1].source.expect(self._owned, batches[-1].position + 1)
-        if self._is_check_due():
-            self._check_another(items, owned)
+        return owned, found
 
     def _is_check_due(self) -> bool:
         """The intervals double, and begin anew when loading changes another variable."""
@@ -314,9 +356,14 @@ class Dealer:
             self._checks += 1
 
     def check(self, batch: DeferredBatch) -> bool:
-        """Loads a batch, and returns whether it equals its owner's. Warns once if it does not."""
+        """Loads a batch, and returns whether it equals its owner's."""
         if batch.digest is None or batch.own_digest() == batch.digest:
             return True
+        if self._changed:
+            self._stop_at_difference(
+                f"the same samples of {batch.source.name} gave two different batches, and loading "
+                f"changes {listed(self._changed)}. For plain Python's result, {LOAD_ALL_REMEDY}"
+            )
         self._warn_of_difference(batch.source.name)
         return False
 

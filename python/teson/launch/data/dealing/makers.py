@@ -7,7 +7,7 @@ import io
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -110,6 +110,22 @@ def iterators_in(makers: NamedObjects) -> list[str]:
     ]
 
 
+class _Default(NamedTuple):
+    """An attribute that an object takes from its class, until the script assigns it."""
+
+    path: str
+    instance: object
+    name: str
+
+    def read(self) -> Any:
+        return vars(self.instance).get(self.name, vars(type(self.instance))[self.name])
+
+    def assign(self, value: object) -> None:
+        vars(self.instance)[self.name] = value
+        if value is vars(type(self.instance))[self.name]:
+            del vars(self.instance)[self.name]
+
+
 class MakerSettings:
     """Lets a batch be loaded late, with the settings that it had when plain Python would load it.
 
@@ -119,9 +135,17 @@ class MakerSettings:
     def __init__(self, makers: NamedObjects, looks_inside: bool = False) -> None:
         """With `looks_inside`, the settings include what the script may change in place."""
         found = _variables_of(makers)
-        self._variables: list[Variable | Contents] = [x for x in found if x.owner is not None]
+        self._variables: list[Variable | Contents | _Default]
+        self._variables = [x for x in found if x.owner is not None]
         if looks_inside:
             self._variables += _settings_of_libraries(found)
+            self._variables += (
+                _Default(f"{path}.{name}", each, name)
+                for path, each in makers.items()
+                if type(each).__dictoffset__ and is_user_object(each)
+                for name, value in vars(type(each)).items()
+                if type(value) in ATOMS and not name.startswith("__") and name not in vars(each)
+            )
             # These come last, so that assigning them has the last word on a container's entries.
             containers = {id(x.value): x for x in reversed(found) if has_contents(x.value)}
             self._variables += (Contents(each.path, each.value) for each in containers.values())

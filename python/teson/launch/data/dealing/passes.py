@@ -68,7 +68,7 @@ class DealtPass:
         self._seed = seed
         self._makers = makers_of(loader.dataset, loader.collate_fn)
         self.name = next(iter(self._makers))
-        self._watch = LoadWatch()
+        self.watch = LoadWatch()
         self.fetcher: Any = None  # the loader's own iterator
         # A yielded batch refers to this pass, so the pass refers to batches only weakly.
         self.latest: Callable[[], DeferredBatch | None] = _no_batch
@@ -166,7 +166,7 @@ class DealtPass:
         if batch is None:
             return _NOTHING
         batch.is_requested = True
-        return Watched(self._request(batch), self._watch)
+        return Watched(self._request(batch), self.watch)
 
     def _next_prefetch(self) -> DeferredBatch | None:
         for position in self._expected():

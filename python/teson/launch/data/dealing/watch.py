@@ -1,7 +1,7 @@
 """Notices which variables of a data set and a collator change while an owner loads a batch.
 
 The probe sees only two batches of a few epochs. A watch sees every load, but cannot tell a cache
-from state. So the Dealer names the variables, and has the workers compare their batches.
+from state. So the Dealer undoes a change and loads in order, or has the workers compare batches.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from __future__ import annotations
 import collections
 import functools
 import itertools
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy
@@ -39,8 +40,10 @@ class LoadWatch:
 
     def __init__(self) -> None:
         self._variables: list[Variable] = []
-        self._attributes: dict[str, Mapping[str, object]] = {}  # of each object, by its path
+        self._attributes: dict[str, dict[str, object]] = {}  # of each object, by its path
         self._left: object = None  # the outline after the last load
+        # How to undo the loads' changes, by variable. A change in place has None.
+        self.undoing: dict[str, Callable[[], object] | None] = {}
 
     def __reduce__(self) -> Any:
         return _watch_of_loader_worker, ()
@@ -49,19 +52,22 @@ class LoadWatch:
         if self._outline() != self._left:  # The script may have added an object with state.
             self._search(makers)
         number = next(_loads)
-        marks = [_mark(each.read(), number) for each in self._variables]
+        values = [each.read() for each in self._variables]
+        marks = [_mark(each, number) for each in values]
         names = [set(each) for each in self._attributes.values()]
         batch = load()
 
-        changed = [
-            variable.path.partition("[")[0]
-            for variable, mark in zip(self._variables, marks)
-            if _mark(variable.read(), number) != mark
-        ]
-        for (path, attributes), old in zip(self._attributes.items(), names):
-            changed += (f"{path}.{name}" for name in sorted(attributes.keys() - old))
+        changed: dict[str, Callable[[], object] | None] = {}
+        for variable, old, mark in zip(self._variables, values, marks):
+            if _mark(variable.read(), number) != mark:
+                is_rebound = type(variable.owner) is dict and _mark(old, number) == mark
+                changed[variable.path] = partial(variable.assign, old) if is_rebound else None
+        for (path, attributes), known in zip(self._attributes.items(), names):
+            for name in sorted(attributes.keys() - known):
+                changed[f"{path}.{name}"] = partial(attributes.pop, name)
+        self.undoing = changed | self.undoing
         self._left = self._outline()
-        return Loaded(batch, changed)
+        return Loaded(batch, [path.partition("[")[0] for path in changed])
 
     def _search(self, makers: NamedObjects) -> None:
         self._variables = watched_variables(makers)
@@ -114,5 +120,5 @@ class Watched(Request):
         self.watch = watch
 
     def answer(self, fetch: Callable[[Any], Any], dataset: object, collator: object) -> Loaded:
-        load = functools.partial(answer, fetch, dataset, collator, self.request)
+        load = partial(answer, fetch, dataset, collator, self.request)
         return self.watch.run(load, makers_of(dataset, collator))

@@ -21,6 +21,7 @@ from teson.common.file_events import Change, FileEvent, muted
 from teson.common.kept_files import files_in
 from teson.launch.runtime import notes
 from teson.launch.runtime.call_site import is_scripts_call
+from teson.launch.runtime.notices import NotChecked, Notice
 
 from ..unshared import UnsharedPaths
 
@@ -85,7 +86,7 @@ class UndivertedWrites:
     """Watches the working folder, and the folders that the script has made or written to."""
 
     def __init__(
-        self, run_dir: str, unshared: UnsharedPaths, warn: Callable[[str], None], workers: int
+        self, run_dir: str, unshared: UnsharedPaths, warn: Callable[[Notice], None], workers: int
     ) -> None:
         # A main process that goes first lists these paths for the other workers.
         self._first_files = _SharedList(run_dir, "files_of_native_code")
@@ -210,9 +211,11 @@ class UndivertedWrites:
         self._warnings += 1
         if self._warnings <= _WARNINGS_MAX:
             self._warn(
-                f"native code or another program has written '{path}' during a guarded "
-                "block that all workers run. If the block has caused that, every worker "
-                "has written the file, which may be damaged. Write it in job.once()"
+                NotChecked(
+                    f"native code or another program has written '{path}' during a guarded "
+                    "block that all workers run. If the block has caused that, every worker "
+                    "has written the file, which may be damaged. Write it in job.once()"
+                )
             )
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Callable
 
 from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.launch.runtime.notices import NotChecked, Notice
 
 _MARKS_MAX = 64  # between two rounds
 
@@ -20,7 +21,7 @@ _MARKS_MAX = 64  # between two rounds
 class UnguardedWrites:
     """Leaves a mark for each written file, which the next worker to write that file finds."""
 
-    def __init__(self, run_dir: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, run_dir: str, warn: Callable[[Notice], None]) -> None:
         self._folder = Path(run_dir, "session_notes").absolute()
         self._warn = warn
         self.guard = ""  # the place of the latest guard that has been true on every worker
@@ -38,9 +39,11 @@ class UnguardedWrites:
         with suppress(OSError):  # The script's write must not fail for want of a mark.
             if not _create(mark) and _create(self._file_for("several writers", place)):
                 self._warn(
-                    f"several workers write '{path}' at {place}, so that file may be damaged. The "
-                    f"guard at {self.guard} is true on every worker. Put the write directly under "
-                    "`if rank == 0:`, or into job.once()"
+                    NotChecked(
+                        f"several workers write '{path}' at {place}, so that file may be damaged. "
+                        f"The guard at {self.guard} is true on every worker. Put the write "
+                        "directly under `if rank == 0:`, or into job.once()"
+                    )
                 )
 
     def forget(self) -> None:

@@ -23,6 +23,7 @@ from teson.common.file_events import is_muted, muted
 from teson.common.kept_files import KeptFiles
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
+from teson.launch.runtime.notices import NotChecked, Notice
 
 from .. import mappings, programs, repeats
 from ..interception import intercepting
@@ -41,7 +42,7 @@ _FREE_SPACE_SHARE_MAX = 1 / 32
 class Writer:
     """One worker's role as a writer of files."""
 
-    def __init__(self, run_dir: str, warn: Callable[[str], None], workers: int) -> None:
+    def __init__(self, run_dir: str, warn: Callable[[Notice], None], workers: int) -> None:
         self._warn = warn
         self._has_peers = workers > 1
         self._unshared = UnsharedPaths(run_dir)
@@ -50,6 +51,7 @@ class Writer:
         self._unfinished = UnfinishedWrites(run_dir)
         self._unguarded = UnguardedWrites(run_dir, warn)
         self.undiverted = UndivertedWrites(run_dir, self._unshared, warn, workers)
+        self.on_lost_write: Callable[[str], None] = lambda _: None
         self.is_in_block = False
         self._is_in_round = False
         self._leads = False
@@ -159,7 +161,9 @@ class Writer:
         landed = [] if self._was_finished() else self._diversion.overlay.land()
         for path in sorted(set(taken_back) - set(landed)):
             outcome = "has its earlier contents" if path.exists() else "is missing"
-            self._warn(f"the main process died while it wrote '{path}', so that file {outcome}")
+            text = f"the main process died while it wrote '{path}', so that file {outcome}"
+            self._warn(NotChecked(text))
+            self.on_lost_write(str(path))
         self.drop()
         self._earlier.discard()
         repeats.create_shared()

@@ -9,11 +9,11 @@ from __future__ import annotations
 import linecache
 import os
 import re
-import sys
 from typing import Any
 
 from teson.launch import current
 from teson.launch.runtime import process
+from teson.launch.runtime.notices import NotChecked, show
 from teson.launch.runtime.settings import source_files
 
 _SCALED = ("gradient_accumulation_steps", "steps_per_generation", "generation_batch_size")
@@ -51,7 +51,7 @@ def settle_batch(trainer: Any) -> None:
         "per_device_train_batch_size for accumulation",
     )
     for difference in _differences(trainer) if lanes > 1 else ():
-        print(f"warning: the result may not be torchrun's, since {difference}", file=sys.stderr)
+        show(NotChecked(f"the result may not be torchrun's, since {difference}"), "warning")
 
 
 def _differences(trainer: Any) -> list[str]:

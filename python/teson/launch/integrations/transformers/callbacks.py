@@ -27,6 +27,7 @@ from transformers.training_args import TrainingArguments
 
 from teson.launch import StateDict, current
 from teson.launch.main_process import guards
+from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
@@ -128,9 +129,11 @@ class JobCallbackHandler(CallbackHandler):
         if event == "on_substep_end":
             runner.workers.warn_once(
                 [f"{type(each).__name__}.{event}" for each in filter(is_user_object, callbacks)],
-                "is called only after all microbatches of a step. It sees their whole gradient "
-                "and their last changes, and they do not see its own. If that matters, use "
-                "`teson torchrun`",
+                NotChecked(
+                    "is called only after all microbatches of a step. It sees their whole gradient "
+                    "and their last changes, and they do not see its own. If that matters, use "
+                    "`teson torchrun`"
+                ),
             )
         if event in _UNSYNCHRONIZED:
             with runner.locally(event, replicated=True):
@@ -156,8 +159,10 @@ class JobCallbackHandler(CallbackHandler):
         restore(vars(control), flags)
         runner.workers.warn_once(
             sorted(self._guarded.stale),
-            "has changed only on an earlier main process, and could not be shared, so this "
-            "one has an older value. Change it outside the callback's guard, or in on_log",
+            NotChecked(
+                "has changed only on an earlier main process, and could not be shared, so this "
+                "one has an older value. Change it outside the callback's guard, or in on_log"
+            ),
         )
 
     def _call(

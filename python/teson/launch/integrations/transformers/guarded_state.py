@@ -14,6 +14,7 @@ from typing import Optional
 from transformers.trainer_callback import TrainerCallback
 
 from teson.launch import current
+from teson.launch.runtime.notices import AsUnderTorchrun
 from teson.launch.state.census import (
     Census,
     Values,
@@ -158,8 +159,10 @@ class GuardedState:
         elif name not in self._named:
             self._named.add(name)
             current.runner().workers.warn(
-                f"`{name}` has changed only on the main process, and cannot be shared. If "
-                "the training depends on it, change it outside the callback's guard"
+                AsUnderTorchrun(
+                    f"`{name}` has changed only on the main process, and cannot be shared. If "
+                    "the training depends on it, change it outside the callback's guard"
+                )
             )
 
 

@@ -20,6 +20,7 @@ from teson.launch.data.dealing.streams import StreamPass
 from teson.launch.data.seeking import StreamSeeker
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
+from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
 from teson.launch.state.model_index import tensors_of
 from teson.launch.state.registry import UncomparedState, load_changed
@@ -268,9 +269,12 @@ class TrainerRun(UncomparedState):
             if holder and holder.has_attributes and holder.changed_at > self._epoch_settled_at:
                 runner.workers.warn_once(
                     list(map(holder.name, holder.changes)),
-                    "has changed within an epoch. The loader's worker processes see that only in "
-                    "the next epoch, but after a restart at once, so this checkpoint may not "
-                    "resume. Set dataloader_num_workers=0, or make the change between epochs",
+                    NotChecked(
+                        "has changed within an epoch. The loader's worker processes see that only "
+                        "in the next epoch, but after a restart at once, so this checkpoint may "
+                        "not resume. Set dataloader_num_workers=0, or make the change between "
+                        "epochs"
+                    ),
                 )
 
     def _has_stateful_data(self) -> bool:
@@ -304,7 +308,7 @@ class TrainerRun(UncomparedState):
         rebuilt = self._unchanged_data()
         for stamp, name in state.get("unchanged_data", {}).items():
             if stamp not in rebuilt:
-                current.runner().workers.warn(
+                current.runner().workers.stop_unless_accepted(
                     f"the restart has not restored `{name}`, which is too large to be saved while "
                     "it is unchanged. Let the script build the same data each time"
                 )

@@ -14,6 +14,7 @@ from teson.launch.data.dealing.batches import DeferredBatch, loaded
 from teson.launch.data.dealing.dealer import obstacle_of
 from teson.launch.integrations import MixinBase, files
 from teson.launch.main_process.turns import key_of
+from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.values import as_data
 from teson.launch.step.rounds import RoundKind
 
@@ -231,8 +232,10 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             )
         current.runner().workers.warn_once(
             [name],
-            f"{change}, so a restart may not find its batch, and then fails. Call train() once "
-            "for each value, or use `teson torchrun`",
+            NotChecked(
+                f"{change}, so a restart may not find its batch, and then fails. Call train() once "
+                "for each value, or use `teson torchrun`"
+            ),
         )
 
     def floating_point_ops(self, inputs: Any) -> Any:

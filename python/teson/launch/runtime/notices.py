@@ -1,0 +1,38 @@
+"""The warnings of `teson launch`, whose type is the reason why the run may go on.
+
+These are the only such reasons (job::Topic). Anything else takes the exact way, or stops the run.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+
+class Notice(str):
+    """The text of a warning. Use one of the subclasses."""
+
+
+class Cost(Notice):
+    """The result is right, but takes more time or room."""
+
+
+class NotChecked(Notice):
+    """Nothing contradicts the result, but Tesón cannot confirm it."""
+
+
+class AsUnderTorchrun(Notice):
+    """The script would do the same without Tesón."""
+
+
+class Accepted(Notice):
+    """The run would have stopped, but the user has given an option to go on."""
+
+
+def show(notice: Notice, label: str = "teson") -> None:
+    print(f"{label}: {notice}", file=sys.stderr)
+
+
+def accepts_changes() -> bool:
+    """Whether the user has given --accept-changes."""
+    return "TESON_ACCEPT_CHANGES" in os.environ

@@ -1,0 +1,252 @@
+"""Writes small training scripts by seed, from side effects, kinds of state and file operations.
+
+All arithmetic is on small integers, so no order of summation changes a bit, and every part feeds
+the weights. With PLAIN=1, a script runs without Tesón.
+"""
+
+import random
+import textwrap
+from typing import NamedTuple
+
+STEPS = 9
+
+
+class Part(NamedTuple):
+    setup: str  # runs before the loop
+    code: str  # runs in each microbatch, or in each step
+    value: str = "0"  # an integer that the following step depends on
+    assigns: str = ""  # the outer variable that `code` assigns
+
+
+# The code may read and change `x`, the microbatch's input.
+SIDE_EFFECTS = {
+    "count": Part("tokens = 0", "tokens += x", "tokens", "tokens"),
+    "tensor sum": Part("total = torch.zeros(())", "total.add_(x)", "int(total)"),
+    "append": Part("seen = []", "seen.append(x)", "sum(n * v for n, v in enumerate(seen))"),
+    "maximum": Part("peak = Box(x=0)", "peak.x = max(peak.x, x % 23)", "peak.x"),
+    "counter": Part("kinds = collections.Counter()", "kinds[x % 3] += 1", "kinds[1]"),
+    "set": Part("ids = set()", "ids.add(x % 11)", "len(ids)"),
+    "window": Part("window = collections.deque(maxlen=3)", "window.append(x)", "sum(window)"),
+    "histogram": Part("bins = numpy.zeros(4, int)", "bins[x % 4] += 1", "int(bins[0])"),
+    "last": Part("last = 0", "last = x", "last", "last"),
+    "cache": Part("cache = {}", "x += cache.setdefault(x % 5, x % 5 * 3)", "len(cache)"),
+    "average": Part("mean = 0", "mean = (3 * mean + x) // 4; x += mean", "mean", "mean"),
+    "first use": Part("scale = None", "scale = scale or x + 1; x += scale", assigns="scale"),
+    "warm-up": Part("calls = Box(n=0)", "calls.n += 1; x += calls.n > 13"),
+    "buffer": Part(
+        "model.register_buffer('level', torch.zeros(()))",
+        "model.level.add_(x).remainder_(5); x += int(model.level)",
+    ),
+    "flag": Part("is_odd = False", "is_odd |= number == 14", "is_odd", "is_odd"),
+    "activation": Part(
+        "stash = Box(x=torch.zeros(1))", "stash.x = torch.full([300_000], x)", "int(stash.x[0])"
+    ),
+    "function": Part("lazy = Box(f=None)", "lazy.f = lazy.f or (lambda v: v + 2); x = lazy.f(x)"),
+    "gradient": Part("", "x += 0 if model.weight.grad is None else int(model.weight.grad[0, 0])"),
+    "generator": Part("draw = random.Random(1)", "x += draw.randrange(9)"),
+}
+STATES = {
+    "number": Part("ticks = 0", "ticks += step", "ticks", "ticks"),
+    "latch": Part(
+        "has_grown = False",
+        "if step > 2 and not has_grown:\n    optimizer.param_groups[0]['lr'] *= 2\n"
+        "    has_grown = True",
+        assigns="has_grown",
+    ),
+    "best": Part(
+        "best = dict(loss=1e9, age=0)",
+        "best.update(dict(loss=loss, age=0) if loss < best['loss'] else dict(age=best['age'] + 1))",
+        "best['age']",
+    ),
+    "closure": Part("add = adder()", "add(step)", "add(0)"),
+    "class": Part("class Stats:\n    n = 0", "Stats.n += loss % 3", "Stats.n"),
+    "history": Part(
+        "history = []", "history.append(Box(loss=loss))", "history[0].loss if history else 0"
+    ),
+    "iterator": Part("odd = itertools.count(1, 2)", "", "next(odd)"),
+    "stream": Part("squares = (n * n for n in range(99))", "", "next(squares)"),
+    "numpy": Part("noise = numpy.random.default_rng(2)", "", "int(noise.integers(9))"),
+    "copy": Part(
+        "slow = copy.deepcopy(model).requires_grad_(False)",
+        "slow.weight.add_(model.weight.detach()).remainder_(9)",
+        "int(slow.weight.sum())",
+    ),
+    "scheduler": Part(
+        "schedule = torch.optim.lr_scheduler.MultiStepLR(optimizer, [3, 7], 2)", "schedule.step()"
+    ),
+    "hook": Part(
+        "is_hooked = False",
+        "if step > 1 and not is_hooked:\n"
+        "    model.register_forward_hook(lambda _, __, y: 2 * y)\n    is_hooked = True",
+        assigns="is_hooked",
+    ),
+    "environment": Part(
+        "is_set = False",
+        "if step > 1 and not is_set:\n    os.environ['STAGE'] = '2'\n    is_set = True",
+        "int(os.environ.get('STAGE', 1))",
+        "is_set",
+    ),
+    "stage": Part(
+        "stage = Box(f=abs)", "if step == 3:\n    stage.f = lambda v: 3 * v", "stage.f(step)"
+    ),
+    "text": Part("phase = 'a'", "phase += 'ab'[loss % 2]", "phase.count('b')", "phase"),
+}
+# The setup runs on the main process. `text` differs in each step.
+FILE_OPERATIONS = {
+    "append": Part("", "with open('log.txt', 'a') as file:\n    print(text, file=file)"),
+    "header": Part(
+        "Path('table.csv').write_text('step\\n')",
+        "with open('table.csv', 'a') as file:\n    print(text, file=file)",
+    ),
+    "overwrite": Part("", "Path('latest.txt').write_text(text)"),
+    "update": Part(
+        "Path('all.json').write_text('[]')",
+        "texts = json.loads(Path('all.json').read_text())\n"
+        "Path('all.json').write_text(json.dumps([*texts, text]))",
+    ),
+    "save": Part("", "if loss % 2:\n    torch.save(text, 'best.pt')"),
+    "rename": Part("", "torch.save(text, 'last.tmp')\nos.replace('last.tmp', 'last.pt')"),
+    "rotate": Part(
+        "shutil.rmtree('recent', ignore_errors=True)\nos.mkdir('recent')",
+        "numpy.save(f'recent/{step}.npy', loss)\n"
+        "if step > 2:\n    os.remove(f'recent/{step - 2}.npy')",
+    ),
+    "export": Part(
+        "os.system('rm -rf exports; mkdir exports')",
+        "if step % 3 == 0:\n    os.mkdir(f'exports/{step}')\n"
+        "    torch.save(text, f'exports/{step}/model.pt')",
+    ),
+    "copy": Part("", "shutil.copy('earlier.txt', f'copy-{step % 4}.txt')"),
+    "database": Part(
+        "",
+        "with contextlib.closing(sqlite3.connect('steps.db')) as rows, rows:\n"
+        "    rows.execute('create table if not exists steps (text)')\n"
+        "    rows.execute('insert into steps values (?)', [text])",
+    ),
+    "program": Part("", "subprocess.run(f'echo {step} >by_program.txt', shell=True, check=True)"),
+    "earlier": Part("", "with open('earlier.log', 'a') as file:\n    print(text, file=file)"),
+}
+# In the third place, all workers run the block, since it sets a variable.
+PLACES = {
+    "once": "def write():\n{code}\njob.once(write)",
+    "guard": "if rank == 0:\n{code}",
+    "shared guard": "if rank == 0:\n    writes += 1\n{code}",
+}
+ITEMS = {
+    "numbers": ("", "for step in job.steps(range(1, STEPS + 1)):", "range(4 * step, 4 * step + 4)"),
+    "epochs": (
+        "",
+        "for epoch in job.steps(range(3)):\n"
+        " for step in job.steps(range(3 * epoch + 1, 3 * epoch + 4)):",
+        "range(4 * step, 4 * step + 4)",
+    ),
+    "loader": (
+        "loader = DataLoader(range(4, 4 * STEPS + 4), collate_fn=sum)",
+        "for step, batches in job.steps(enumerate(job.batched(loader, 4), 1)):",
+        "batches",
+    ),
+    "mixing loader": (
+        "mixer = Mixer()\nloader = DataLoader(range(4, 4 * STEPS + 4), collate_fn=mixer)",
+        "for step, batches in job.steps(enumerate(job.batched(loader, 4), 1)):",
+        "batches; mixer.is_on = step > 3",
+    ),
+}
+HEAD = f"""\
+import collections, contextlib, copy, itertools, json, os, random, shutil, sqlite3, subprocess
+from pathlib import Path
+from types import SimpleNamespace as Box
+import numpy, torch
+from torch.utils.data import DataLoader
+
+STEPS = {STEPS}
+if os.environ.get("PLAIN"):
+    job = Box(keep=dict, steps=iter, once=lambda function: function())
+    job.accumulate = lambda function, items: list(map(function, items))
+    job.batched = lambda items, size: zip(*[iter(items)] * size)
+else:
+    import teson
+    job = teson.join()
+
+def adder():
+    count = 0
+    def add(number):
+        nonlocal count
+        count += number
+        return count
+    return add
+
+class Mixer:
+    is_on, previous = False, 0
+    def __call__(self, numbers):
+        if not self.is_on:
+            return numbers[0]
+        earlier, self.previous = self.previous, numbers[0]
+        return numbers[0] + earlier
+
+"""
+BODY = """\
+rank, writes, loss, text = int(os.environ.get("RANK", 0)), 0, 0, "start"
+model = torch.nn.Linear(4, 1, bias=False)
+torch.nn.init.ones_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1)
+job.keep(model=model, optimizer=optimizer)
+{setup}
+def microbatch(number):
+    {declaration}
+    x = number + shift
+{effects}
+    model((model.weight.detach() + x * torch.arange(1, 5)) % 7 - 3).sum().backward()
+    return x
+{loop}
+{before}
+  items = {items}
+  shift = sum([{values}]) % 101
+  loss = sum(job.accumulate(microbatch, items))
+  optimizer.step()
+  optimizer.zero_grad()
+  text = f"{{step}} {{loss}} {{model.weight.tolist()}}"
+{after}
+result = json.dumps([model.weight.tolist(), writes, {values}])
+if rank == 0:
+    Path("result.json").write_text(result)
+"""
+
+
+def generate(seed):
+    """Returns a script, and the names of its parts."""
+    choice = random.Random(seed)
+    effects = choice.sample(list(SIDE_EFFECTS), choice.randint(1, 2))
+    states = choice.sample(list(STATES), choice.randint(1, 3))
+    operations = choice.sample(list(FILE_OPERATIONS), choice.randint(1, 3))
+    places = choice.choices(list(PLACES), k=len(operations))
+    (source,) = choice.choices(list(ITEMS), [4, 2, 2, 1])
+    is_in_function = choice.random() < 0.5
+
+    parts = [*map(SIDE_EFFECTS.get, effects), *map(STATES.get, states)]
+    source_setup, loop, items = ITEMS[source]
+    setup = [source_setup, *(part.setup for part in parts)]
+    before, after = [], [STATES[name].code for name in states]
+    for operation, place in zip(map(FILE_OPERATIONS.get, operations), places):
+        if operation.setup:
+            setup.append(PLACES["guard"].format(code=_indented(operation.setup)))
+        (lines,) = choice.choices([before, after], [1, 3])
+        lines.append(PLACES[place].format(code=_indented(operation.code)))
+    assigned = ", ".join(filter(None, (SIDE_EFFECTS[name].assigns for name in effects)))
+    body = BODY.format(
+        setup="\n".join(filter(None, setup)),
+        declaration=assigned and f"{'nonlocal' if is_in_function else 'global'} {assigned}",
+        effects=_indented("\n".join(SIDE_EFFECTS[name].code for name in effects)),
+        loop=loop,
+        items=items,
+        values=", ".join(part.value for part in parts),
+        before=textwrap.indent("\n".join(before), "  "),
+        after=textwrap.indent("\n".join(after), "  "),
+    )
+    if is_in_function:
+        body = f"def main():\n{_indented(body)}main()\n"
+    placed = (f"{operation} in {place}" for operation, place in zip(operations, places))
+    return HEAD + body, [source, *effects, *states, *placed]
+
+
+def _indented(code):
+    return textwrap.indent(code, "    ")

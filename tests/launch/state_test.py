@@ -56,6 +56,17 @@ def test_many_generated_scripts_restart(case):
         print(first, plain(case, [SCRIPTS / "generated.py", first, 50]), flush=True)
 
 
+@pytest.mark.slow
+def test_random_object_graphs_come_back_as_they_were(case):
+    """One graph is kept, and the other is only found."""
+    plain(case, [SCRIPTS / "generated_graphs.py", 8, 2])
+
+
+@pytest.mark.soak
+def test_many_random_object_graphs_come_back(case):
+    plain(case, [SCRIPTS / "generated_graphs.py", SEED, amount(sampled=20, whole=200)])
+
+
 @pytest.mark.soak
 def test_aliases_of_kept_state_survive_restarts(case):
     plain(case, [SCRIPTS / "generated_aliases.py", SEED, amount(sampled=50, whole=300)])

@@ -13,10 +13,12 @@ from random_actors import Box, RandomActor, describe
 from sweeps import SEED
 
 from teson.launch import Refusal
-from teson.launch.serving.digests import digest_of
-from teson.launch.serving.graph.originals import Originals
-from teson.launch.serving.graph.reader import GraphReader
-from teson.launch.serving.graph.writer import GraphWriter, Unsavable
+from teson.launch.graph import set_layout
+from teson.launch.graph.digests import digest_of
+from teson.launch.graph.writer import Unsavable
+from teson.launch.serving.graph.originals import ActorOriginals
+from teson.launch.serving.graph.reader import ActorReader
+from teson.launch.serving.graph.writer import ActorWriter
 from teson.launch.state.census import Census
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import ValueWriter, from_bytes
@@ -31,11 +33,11 @@ def originals_of(actor):
             registry.add(name, value, is_initial=True)
     census = Census(lambda: {"self": actor} if registry.objects else {}, registry)
     census.update()
-    return Originals(actor, registry, census)
+    return ActorOriginals(actor, registry, census)
 
 
 def saved(originals):
-    writer = GraphWriter(originals)
+    writer = ActorWriter(originals)
     writer.write_actor()
     return from_bytes(ValueWriter(writer.result(), "").to_bytes(), torch.device("cpu"))
 
@@ -43,7 +45,7 @@ def saved(originals):
 def restarted(originals, actor, applies_edits=False):
     """Loads the state into a new actor. Returns its originals, and the edits that were named."""
     new = originals_of(actor)
-    reader = GraphReader(saved(originals), new, applies_edits)
+    reader = ActorReader(saved(originals), new, applies_edits)
     reader.load()
     return new, reader.edits.phrases
 
@@ -155,7 +157,7 @@ def test_secrets_of_the_environment_are_not_stored(monkeypatch):
     assert b"first-secret" not in state["pickle"]
     monkeypatch.setenv("A_KEY", "the-second-secret-key")
     second = originals_of(make())
-    GraphReader(state, second, applies_edits=False).load()
+    ActorReader(state, second, applies_edits=False).load()
     assert second.actor.client.key in second.actor.headers["Authorization"]
     assert second.actor.client.key == "the-second-secret-key"
 
@@ -167,6 +169,18 @@ def test_secrets_of_the_environment_are_not_stored(monkeypatch):
 def test_what_a_restart_could_not_make_is_not_saved(make):
     first = originals_of(box())
     first.actor.deep = [{"in": collections.deque([make()])}]
+    with pytest.raises(Unsavable):
+        saved(first)
+
+
+def test_an_untested_python_saves_only_the_sets_whose_order_it_can_rebuild(monkeypatch):
+    monkeypatch.setattr(set_layout, "is_supported", lambda: False)
+    first = originals_of(box())
+    first.actor.prompts = {1, 2}
+    assert list(restarted(first, box())[0].actor.prompts) == [1, 2]
+    first.actor.prompts = set(range(99))
+    for number in {*range(99)} - {7, 8}:
+        first.actor.prompts.remove(number)
     with pytest.raises(Unsavable):
         saved(first)
 
@@ -186,7 +200,7 @@ def test_a_changed_pickle_calls_nothing():
         pickle.dumps(os.getpid),
     ):
         with pytest.raises(ValueError, match="cannot load"):
-            GraphReader(saved(first) | {"pickle": data}, first, applies_edits=False).load()
+            ActorReader(saved(first) | {"pickle": data}, first, applies_edits=False).load()
     assert not calls
 
 
@@ -199,7 +213,7 @@ def test_damage_gives_a_state_or_a_plain_error():
     for _ in range(150):
         data = bytearray(state["pickle"])
         data[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
-        reader = GraphReader(
+        reader = ActorReader(
             state | {"pickle": bytes(data)}, originals_of(RandomActor(SEED)), False
         )
         try:

@@ -25,6 +25,7 @@ from teson.actor import Actor, endpoint
 
 Pair = collections.namedtuple("Pair", "left right")
 ARRAYS = torch.Tensor, numpy.ndarray
+IMMUTABLE = tuple, frozenset, types.MethodType, functools.partial
 OBJECTS_MAX = 120
 
 
@@ -91,7 +92,7 @@ def entries(value):
         return list(enumerate(value))
     if isinstance(value, Slotted):
         return [(name, getattr(value, name)) for name in value.__slots__ if hasattr(value, name)]
-    if isinstance(value, (Box, types.SimpleNamespace, RandomActor)):
+    if isinstance(value, (Box, types.SimpleNamespace, RandomGraph)):
         return [each for each in vars(value).items() if not each[0].startswith("_")]
     return []
 
@@ -154,7 +155,7 @@ def put(holder, value, dice):
         holder.append(value)
     elif isinstance(holder, (Box, Slotted, types.SimpleNamespace)):
         setattr(holder, name, value)
-    elif isinstance(holder, RandomActor):
+    elif isinstance(holder, RandomGraph):
         setattr(holder, f"{name}{dice.randrange(4)}", value)
 
 
@@ -199,14 +200,13 @@ def change(value, dice):
     return None
 
 
-class RandomActor(Actor):
+class RandomGraph:
     def __init__(self, seed):
         self.step(f"constructor {seed}", 40)
         # A load must fill these objects in place, or the closure would see stale ones.
-        first = [x for x in objects_in(self)[1:] if not isinstance(x, (tuple, frozenset))]
+        first = [x for x in objects_in(self)[1:] if not isinstance(x, IMMUTABLE)]
         self._describe_first = lambda: describe([x for x in first if reaches(self, x)])
 
-    @endpoint
     def step(self, seed, count=8):
         dice = random.Random(seed)
         drawn = []
@@ -223,16 +223,28 @@ class RandomActor(Actor):
                 drawn.append(change(target, dice))
         return drawn, describe(self)
 
-    @endpoint
     def spoil(self, seed):
         """Changes the state, and then adds what cannot be saved."""
         self.step(seed)
-        holders = [each for each in objects_in(self) if type(each) in (list, dict, RandomActor)]
+        holders = [each for each in objects_in(self) if type(each) in (list, dict, type(self))]
         put(random.Random(seed).choice(holders), lambda: None, random.Random(seed))
+
+    def seen_by_closure(self):
+        return self._describe_first()
+
+
+class RandomActor(RandomGraph, Actor):
+    @endpoint
+    def step(self, seed, count=8):
+        return super().step(seed, count)
+
+    @endpoint
+    def spoil(self, seed):
+        super().spoil(seed)
 
     @endpoint(read_only=True)
     def seen_by_closure(self):
-        return self._describe_first()
+        return super().seen_by_closure()
 
 
 def reaches(root, value):

@@ -15,7 +15,7 @@ PACKAGE = SOURCE / "python/teson"
 LAYERS = """program wiring common replay moe reliability storage actor job torchrun training.loss
 training.models training.hf training.models.hooks training.models.export training.prepare training
 launch launch.compat launch.calls launch.runtime launch.files launch.tensor launch.state
-launch.splitting launch.data launch.step launch.job launch.current launch.serving
+launch.graph launch.splitting launch.data launch.step launch.job launch.current launch.serving
 launch.main_process launch.integrations launch.preflight launch.command launch.standby launch.worker
 replicated monarch""".split()
 TABLES = {

@@ -106,16 +106,16 @@ for stage, make in enumerate([dict, Node, dict]):
     text, is_same = after_restarts(trees, [5], replicas=2)
     assert is_same and "teson:" not in text, text
 
-    for parent in ("tree", "[tree]"):
+    for parent, inner in ("tree", ""), ("[tree]", "[0]"):
         code = f"""
 job.keep(tree=(tree := {{}}))
 for n in job.steps(range(3)):
     step(rows[:2])
+    assert ("parent" in tree) == (n > 0) and (n == 0 or tree["parent"]{inner} is tree)
     tree["parent"] = {parent}
 """
-        pathlib.Path("a.py").write_text(LOOP.format(code))
-        text = session(tempfile.mkdtemp(dir="."), [pathlib.Path("a.py").absolute()])
-        assert "Refusal: the state of tree contains itself" in text, text
+        text, is_same = after_restarts(code, [2])
+        assert is_same and "teson:" not in text, text
 
 
 def caches():
@@ -486,6 +486,10 @@ def reassigned_containers():
         ("self.current = [9]; self.weights = dict(a=[2])", "self.easy.append(0)"),
         ("self.current, self.hard = self.hard, self.current", "self.current.append(0)"),
         ("self.new = self.alias = [0]", "self.new and self.new.append(0)"),
+        (
+            "self.new = tiny_trainer.torch.zeros(2, 2); self.alias = {'row': self.new[1]}",
+            "self.alias and self.new.add_(1)",
+        ),
     ):
         text, is_same, _ = restart_callback("easy, hard = [1, 2], [3, 4, 5]", change, each_step)
         assert is_same and "teson:" not in text, (change, text)

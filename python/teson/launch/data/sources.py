@@ -43,7 +43,8 @@ class _Generators(NamedObjects):
 
     def load(self, state: StateDict) -> None:
         for path in state.keys() & self:
-            load_state(self[path], state[path])
+            if type(state_of(self[path])) is type(state[path]):  # The loop may have replaced it.
+                load_state(self[path], state[path])
 
 
 class _FoundIterator(TapedIterator):

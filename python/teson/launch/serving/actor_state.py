@@ -10,19 +10,21 @@ import torch
 
 from teson.launch import Refusal, StateDict
 from teson.launch.data.tape import TapedIterator
+from teson.launch.graph import kinds
+from teson.launch.graph.constants import are_same, is_immutable
+from teson.launch.graph.digests import digest_of
+from teson.launch.graph.originals import Role, parts_of
+from teson.launch.graph.reader import ABSENT
+from teson.launch.graph.writer import Unsavable
 from teson.launch.runtime import process
 from teson.launch.runtime.notices import AsUnderTorchrun, NotChecked
 from teson.launch.state.attributes import attributes_of, load_attributes
 from teson.launch.state.registry import UncomparedState
 from teson.launch.step.runner import StepRunner
 
-from .digests import digest_of
-from .graph import kinds
-from .graph.constants import are_same
-from .graph.edits import ABSENT, is_immutable
-from .graph.originals import Changed, Originals, Role, parts_of
-from .graph.reader import GraphReader
-from .graph.writer import GraphWriter, Unsavable, is_resource
+from .graph.originals import ActorOriginals, Changed
+from .graph.reader import ActorReader
+from .graph.writer import ActorWriter, is_resource
 from .stored import recipe_of
 from .updates import UpdateCounts
 
@@ -51,7 +53,7 @@ class ActorState(UncomparedState):
         self._workers = runner.workers
         self._registry = runner.registry
         self._census = runner.script.surroundings.census
-        self._writer: GraphWriter | None = None  # It has the graph as the last call has left it.
+        self._writer: ActorWriter | None = None  # It has the graph as the last call has left it.
         self._graph: StateDict | None = None
         self._recipes: StateDict = {}
         self._census.enters_queues = True
@@ -61,7 +63,7 @@ class ActorState(UncomparedState):
         runner.script.surroundings.save_any_size()
 
     def enter_loop(self) -> None:
-        self.originals = Originals(self.instance, self._registry, self._census)
+        self.originals = ActorOriginals(self.instance, self._registry, self._census)
         self._registry.accepts_new_objects = self._workers.applies_edits
         self._registry.remedy = "use a new run_dir; options=['--accept-changes'] allows new modules"
 
@@ -106,10 +108,10 @@ class ActorState(UncomparedState):
 
         return digest_of(self.instance, parts).exact
 
-    def _written(self) -> GraphWriter:
+    def _written(self) -> ActorWriter:
         """Raises Refusal for what the check after each call has missed, deep in a long list."""
         if not self._writer:
-            writer = GraphWriter(self.originals)
+            writer = ActorWriter(self.originals)
             try:
                 writer.write_actor()
             except Unsavable as error:
@@ -157,7 +159,7 @@ class ActorState(UncomparedState):
             self.updates.assume_steps(self._workers.step)
             return
         self.updates.load(state["updates"])
-        reader = GraphReader(state["graph"], self.originals, self._workers.applies_edits)
+        reader = ActorReader(state["graph"], self.originals, self._workers.applies_edits)
         reader.load()
         if reader.edits.phrases and not process.worker().is_following:
             ending = ". The actor keeps its values, unless you give options=['--accept-changes']"

@@ -19,9 +19,12 @@ import numpy
 import torch
 
 from teson.launch import Refusal
+from teson.launch.graph import kinds, set_layout
+from teson.launch.graph.digests import digest_of
+from teson.launch.graph.writer import Unsavable
 from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.bulk import checksum_of
-from teson.launch.state.census import Place, Values, assign_all, listed
+from teson.launch.state.census import Place, Values, assign_all, listed, runs_in_threads
 from teson.launch.state.holders import (
     MEMBERS_MAX,
     MISSING,
@@ -41,9 +44,7 @@ from teson.launch.state.variables import ATOMS, is_user_class
 from teson.launch.step.runner import StepRunner
 
 from .actor_state import SAVING_ADVICE, ActorState
-from .digests import digest_of
-from .graph import kinds, set_layout
-from .graph.writer import GraphWriter, Unsavable, is_resource
+from .graph.writer import ActorWriter, is_resource
 from .updates import version_of
 
 # After a call, only the newest entries of a longer container are checked. Its other changes are
@@ -197,7 +198,7 @@ class ChangeWatch:
 
     def _is_savable(self, value: object) -> bool:
         try:
-            GraphWriter(self._state.originals).check(value)
+            ActorWriter(self._state.originals).check(value)
         except Unsavable:
             return False
         return True
@@ -231,7 +232,7 @@ class ChangeWatch:
                 self._census.update()
             changed += self._undo(endpoint, earlier, results)
         for holder, layout in layouts.items():
-            if (holder, WHOLE) in earlier:
+            if (holder, WHOLE) in earlier and not runs_in_threads():
                 set_layout.arrange(holder.value, earlier[holder, WHOLE], layout)
                 self._census.accept([holder])
         changed += (each.name() for each in sums if _checksum(each) != sums[each])

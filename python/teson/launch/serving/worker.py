@@ -15,6 +15,7 @@ import torch
 
 from teson.launch import current
 from teson.launch.calls import Call, Outcome, may_be_transient
+from teson.launch.graph.digests import Digest, digest_of
 from teson.launch.runtime import process, randomness
 from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.values import dense, hash_text, map_leaves
@@ -24,7 +25,6 @@ from teson.launch.tensor.sharded_tensor import full_tensor
 
 from .actor_state import ActorState
 from .changes import ChangeWatch
-from .digests import Digest, digest_of
 from .replayed_appends import ReplayedAppends
 
 __all__ = ["Result", "ServingWorker", "digest_of", "full_tensor", "on_host", "steps_taken"]

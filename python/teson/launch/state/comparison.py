@@ -100,6 +100,8 @@ class ComparedState:
                 else:
                     outline.walk([state_of(kept)])
             except RecursionError:
+                if isinstance(kept, (dict, list)):  # The graph saves it, but it is not compared.
+                    continue
                 raise Refusal(
                     f"the state of {name} contains itself, and so cannot be saved; "
                     "refer to its parts by keys or indices instead"

@@ -77,6 +77,7 @@ class FoundState:
         self._census = census
         self._registry = registry
         self.bytes_max = _SAVED_BYTES_MAX
+        self._in_graph: set[int] = set()  # the ids of kept objects that launch/graph saves
         # The census is closed between outermost loops. The next two fields carry the changes from
         # one loop to the next.
         self._earlier_changes: dict[Path, dict[Hashable, Change]] = {}
@@ -140,14 +141,14 @@ class FoundState:
         self._mark_saved_whole()
         if self.bytes_max > _SAVED_BYTES_MAX:
             self._mark_changed_inside()
-        packer = Packer(self._census, self.bytes_max, Holder.is_original)
+        packer = self._new_packer()
         packer.packs_functions = True
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
         # `advanced` names changed iterators and native objects, which cast no doubt on a flag.
         advanced: list[str] = []
         for holder, key, value in self._unkept_changes():
             name = holder.name(key)
-            if holder.changes[key] == Change.REBUILT:
+            if holder.changes.get(key) == Change.REBUILT:
                 is_own = holder.is_namespace or is_user_object(holder.value)
                 if is_own and not leaves_of(holder.path()):  # An object as a key cannot be sent.
                     found.stamps.append((name, holder.path(), key, stamp_of(value, self._registry)))
@@ -219,6 +220,16 @@ class FoundState:
                     (holder, key) for key in holder.changes if type(holder.get(key)) is bool
                 )
 
+    def _new_packer(self) -> Packer:
+        return Packer(self._census, self.bytes_max, Holder.is_original)
+
+    def _new_unpacker(self, found: Found, inside: set[Holder] | None) -> Unpacker:
+        return Unpacker(self._census)
+
+    def _assign(self, holder: Holder, key: Hashable, value: object) -> None:
+        if id(value) in self._census.holders or not _is_equal(holder, key, value):
+            holder.assign(key, value)
+
     def _mark_saved_whole(self) -> None:
         for kept in self._registry.of_type(UncomparedState).values():
             if inside := kept.saved_whole():
@@ -257,14 +268,14 @@ class FoundState:
                 holder.changes.pop("state", None)
                 holder.changes.pop("param_groups", None)
                 pending.append(holder.get("param_groups"))
-            elif holder:
+            elif holder and number not in self._in_graph:
                 found.add(number)  # The object's `state_dict` is assumed to be complete.
                 pending += holder.members().values()
 
         # The containers within a saved object are saved with it.
         for value in pending:
             is_part = dataclasses.is_dataclass(type(value)) or isinstance(value, _CONTAINERS)
-            if not is_part or memory_of(value) in found:
+            if not is_part or memory_of(value) in found or id(value) in self._in_graph:
                 continue
             found.add(memory_of(value))
             if holder := self._census.holders.get(id(value)):
@@ -284,7 +295,7 @@ class FoundState:
             if holder.has_attributes or key in holder.children:
                 holder.changes.pop(key)
         inside = self._census.inside(within)
-        unpacker = Unpacker(self._census)
+        unpacker = self._new_unpacker(found, None if within is None else inside)
         failed = list(found.lost)
         environment.restore(found.variables)
 
@@ -314,8 +325,7 @@ class FoundState:
         values.sort(key=lambda each: each[2] == ORDER)  # A dict needs all its entries first.
         for name, holder, key, value in values:
             try:
-                if id(value) in self._census.holders or not _is_equal(holder, key, value):
-                    holder.assign(key, value)
+                self._assign(holder, key, value)
             except Exception:
                 failed.append(name)  # An edited script may have another type at this place.
 

@@ -63,12 +63,12 @@ def _filled(original: Any, saved: Any) -> Any:
     return original
 
 
-def _tensors_in(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
+def _tensors_in(value: Any, path: _Path = (), outer: _Path = ()) -> Iterator[tuple[_Path, Any]]:
     """Yields each tensor and array in nested containers, with the keys that lead to it."""
     if isinstance(value, (torch.Tensor, numpy.ndarray)):
         yield path, value
     elif len(path) < _DEPTH_MAX and (isinstance(value, dict) or type(value) in (list, tuple)):
         entries = value.items() if isinstance(value, dict) else enumerate(value)
         for key, item in entries:
-            if type(item) not in (int, float, str):
-                yield from _tensors_in(item, (*path, key))
+            if type(item) not in (int, float, str) and id(item) not in outer:
+                yield from _tensors_in(item, (*path, key), (*outer, id(value)))

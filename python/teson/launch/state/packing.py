@@ -2,8 +2,8 @@
 
 An object that the receiver has too is sent as its path in the census, so that aliases stay aliases.
 An instance of a plain Python class is sent as its attributes. Unpacking runs no constructor and
-imports no module. Sender and receiver both check the class with `_is_record`, since received data
-must never run code.
+imports no module. Sender and receiver both check the class with `is_record`, since received data
+must never run code. A checkpoint has most values in an object graph instead (launch/graph).
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Packer:
     ) -> None:
         """`is_shared` tells whether the receiver has a holder's object at the same path."""
         self._census = census
-        self._is_record = functools.cache(functools.partial(_is_record, census))
+        self._is_record = functools.cache(functools.partial(is_record, census))
         self._bytes_left = bytes_max
         self._is_shared = is_shared
         self._hides_secrets = True  # whether the present entry is searched for secrets
@@ -106,8 +106,8 @@ class Packer:
 
     def refuse_classes(self, is_unknown: Callable[[type], bool]) -> None:
         """Takes the instances of further classes for objects, since the receiver lacks them."""
-        is_record = self._is_record
-        self._is_record = functools.cache(lambda cls: is_record(cls) and not is_unknown(cls))
+        is_known = self._is_record
+        self._is_record = functools.cache(lambda cls: is_known(cls) and not is_unknown(cls))
 
     def add(self, place: Place, value: Any) -> None:
         bytes_left = self._bytes_left
@@ -233,7 +233,7 @@ class Unpacker:
 
     def __init__(self, census: Census) -> None:
         self._census = census
-        self._is_record = functools.cache(functools.partial(_is_record, census))
+        self._is_record = functools.cache(functools.partial(is_record, census))
         self._made: dict[int, object] = {}
 
     def begin(self) -> None:
@@ -299,7 +299,7 @@ class Unpacker:
         return head  # The value is a leaf, or MISSING.
 
 
-def _is_record(census: Census, cls: Any) -> bool:
+def is_record(census: Census, cls: Any) -> bool:
     """Whether instances of `cls` may be sent as their attributes.
 
     An instance must have no other state, and no code that runs when the instance is restored,

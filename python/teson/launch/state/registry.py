@@ -7,7 +7,7 @@ import hashlib
 import random
 import weakref
 from collections.abc import Collection, Container, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Callable
 
 import numpy
@@ -32,7 +32,6 @@ from .values import (
     dense,
     digest,
     restore,
-    restore_entries,
     sampled,
 )
 
@@ -139,14 +138,6 @@ def _settings_of(module: Module, latches: Container[str]) -> StateDict:
     if type(module).get_extra_state is not Module.get_extra_state:
         settings[_EXTRA] = module.get_extra_state()
     return settings
-
-
-def load_changed(attributes: NamedObjects, changes: Any) -> None:
-    """Restores the attributes that release 0.3 has saved. The census saves them now."""
-    originals = OriginalTensors()
-    originals.note(attributes)
-    if changes:
-        restore_entries(attributes, originals.fill(*changes))
 
 
 def _load_settings(module: Module, settings: StateDict) -> None:
@@ -295,17 +286,18 @@ class StateRegistry:
             if not isinstance(kept, UncomparedState):
                 state: object = index.weights.get(name)
                 if state is None:
-                    state = sampled(state_of(kept), 0, index.names_by_id)
+                    with suppress(RecursionError):  # It contains itself.
+                        state = sampled(state_of(kept), 0, index.names_by_id)
                 tensors: list[torch.Tensor] = []
                 digests[f"the state of {name}"] = digest(state, tensors)
                 digests[f"the tensors of {name}"] = digest(checksums(tensors))
         return digests
 
-    def check(self) -> None:
+    def check(self, in_graph: Container[object]) -> None:
         """Raises Refusal if some state is not data, or an optimizer trains what is not kept."""
         index = self.index()
         for name, kept in self.objects.items():
-            if name not in index.weights:
+            if name not in index.weights and (name,) not in in_graph:
                 ValueWriter(state_of(kept), f"the state of {name}")
         for name, optimizer in self.of_type(Optimizer).items():
             for number, each in _parameters_of(optimizer).items():
@@ -382,7 +374,7 @@ class StateRegistry:
         for name, kept in objects.items():
             if isinstance(kept, UncomparedState):
                 self._originals[name].note(kept.earlier_form(states[name]))
-            if name in weights:
+            if name in weights or (states[name] is None and isinstance(kept, (dict, list))):
                 continue
             details = source.load(structure.get(name, {}))
             if isinstance(kept, Optimizer):

@@ -16,6 +16,7 @@ import dataclasses
 import functools
 import itertools
 import math
+import queue
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Callable
 
@@ -486,6 +487,8 @@ def _describe(found: list[torch.Tensor] | None, leaf: object) -> Any:
         needs_copy = type(leaf) is not numpy.ndarray or not leaf.flags.c_contiguous
         data = leaf.tobytes() if needs_copy else leaf.ctypes.data
         return leaf.shape, _hash_function()(data, leaf.nbytes)
+    if isinstance(leaf, (queue.Queue, queue.SimpleQueue)):
+        return leaf.qsize()
     if hasattr(type(leaf), "_teson_identity"):  # a batch that has not been loaded
         return map_leaves(functools.partial(_describe, found), leaf._teson_identity())  # type: ignore[attr-defined]
     if dataclasses.is_dataclass(leaf) and hasattr(leaf, "__dict__"):

@@ -171,7 +171,7 @@ class StepRunner:
             is_suspect=claims["the code"] in ordering.streaks,
         )
         if not self._is_checked:
-            self.registry.check()
+            self.script.surroundings.check_kept()
             for loss in losses(optional_groups(compat)) if self.workers.leads else ():
                 self.workers.warn(NotChecked(loss))
             self._is_checked = True

@@ -9,6 +9,7 @@ from teson.launch.calls import Call
 from teson.launch.data import accelerators
 from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.files import private_copies, results
+from teson.launch.graph.kept_data import without_data
 from teson.launch.runtime import process, randomness
 from teson.launch.runtime.notices import Cost, show
 from teson.launch.state.comparison import ComparedState
@@ -244,6 +245,8 @@ class ScriptState:
         not copies, so the script must not run until the caller has written them."""
         dealt = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
+        surroundings = self.surroundings.save()
+        kept = without_data(self._registry, kept, surroundings["graph"]["kept"])
         state: dict[str, Any] = {
             "format": stored_states.FORMAT,
             "is_repeatable": True,
@@ -262,7 +265,7 @@ class ScriptState:
             "files": results.current.checksums() if results.current else {},
             "kept": kept,
             "structure": self._registry.save_structure(kept),
-            "surroundings": self.surroundings.save(),
+            "surroundings": surroundings,
             "retired": {name: each.save() for name, each in self._registry.retired().items()},
         }
         # A restart cannot make the batch again if its data set or collator has changed since.

@@ -5,13 +5,17 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
-from teson.launch.state.registry import StateRegistry, load_changed
-from teson.launch.state.values import ValueReader
+from teson.launch import NamedObjects
+from teson.launch.state.originals import OriginalTensors
+from teson.launch.state.registry import StateRegistry
+from teson.launch.state.values import ValueReader, restore_entries
 from teson.launch.tensor.sharded_tensor import owner_of
 
-FORMAT = 3
+FORMAT = 4
 _FIRST_WITH_PLACED_SEEDS = 2  # Before this version, a Trainer's batches had other seeds.
 _FIRST_WITH_TODAYS_ROUNDING = 4  # Before it, bf16 activations and compiled graphs differed.
 
@@ -45,6 +49,14 @@ def migrate(saved: ValueReader, registry: StateRegistry) -> None:
         surroundings.setdefault("batch_makers", {})
         for name in ("addresses", "bindings", "offsets"):
             surroundings.setdefault(name, [])
+
+
+def load_changed(attributes: NamedObjects, changes: Any) -> None:
+    """Restores the attributes that release 0.3 has saved. The census saves them now."""
+    originals = OriginalTensors()
+    originals.note(attributes)
+    if changes:
+        restore_entries(attributes, originals.fill(*changes))
 
 
 def load_kept(saved: ValueReader, registry: StateRegistry) -> None:

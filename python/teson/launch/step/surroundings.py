@@ -12,11 +12,12 @@ from typing import Any
 from teson.launch import NamedObjects, StateDict
 from teson.launch.data.batch_makers import find_batch_makers, unrecorded_changes
 from teson.launch.data.sources import DataSources, Progress
+from teson.launch.graph.script_graph import ScriptGraph
 from teson.launch.runtime.analysis import tolerating_errors
 from teson.launch.runtime.notices import AsUnderTorchrun, Cost, NotChecked
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
-from teson.launch.state.found_state import Found, FoundState
+from teson.launch.state.found_state import Found
 from teson.launch.state.holders import Change
 from teson.launch.state.identity.addresses import load_addresses, save_addresses
 from teson.launch.state.identity.rebinding import find_bindings, rebinding
@@ -51,11 +52,15 @@ class Surroundings:
         self.ordering = Ordering(workers)
         # `side_effects` takes the kind, the call and the items of a round that is about to begin.
         self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
-        self._found = FoundState(self.census, registry)
+        self._found = ScriptGraph(self.census, registry)
 
     def save_any_size(self) -> None:
         """Lifts the limit on found state, which guards against a script's large temporaries."""
         self._found.bytes_max = sys.maxsize
+
+    def check_kept(self) -> None:
+        """Raises Refusal if a kept object cannot be saved."""
+        self._registry.check(self._found.kept_paths())
 
     def _roots(self) -> NamedObjects:
         return script_roots(self._registry, [scope.frame for scope in self._scopes])
@@ -118,13 +123,15 @@ class Surroundings:
         """Warns of state that cannot be saved, at the top of an iteration, when a scan is due."""
         if not self._scopes:
             return
+        self._found.originals.release_unused()
         start = time.monotonic()
         # Shards must scan together, since a `state_dict` may read sharded tensors.
         is_cheap = start >= self._next_look and self._workers.shards == 1
         is_due = is_cheap or is_power_of_two(self._workers.step)
         if self._workers.leads and is_due:
             with tolerating_errors("the script's variables", "lost state may not be named"):
-                self._look()
+                self._update(is_thorough=True)
+                self._warn_of_losses(self._found.save())
             self._next_look = start + (time.monotonic() - start) / _TIME_SHARE
         elif self._scopes[-1].has_inner_loops:
             self._update(is_thorough=False)  # A restart repeats only the changes after this point.
@@ -142,9 +149,7 @@ class Surroundings:
                 if type(variables.get(name)) not in (int, float):
                     variables.changes[name] = Change.UNUSED
 
-    def _look(self) -> Found:
-        self._update(is_thorough=True)
-        found = self._found.save()
+    def _warn_of_losses(self, found: Found) -> None:
         problem = f"changed by step {self._workers.step}, but a restart would lose that"
         self._workers.warn_once(
             found.private,
@@ -157,11 +162,12 @@ class Surroundings:
             found.lost,
             Cost(f"{problem}, and so would stop. To avoid that, {self._registry.advice()}"),
         )
-        return found
 
     def save(self) -> StateDict:
         """Returns the data sources, and what the census has found."""
-        found = self._look()
+        self._update(is_thorough=True)
+        found, graph = self._found.save_with_graph()
+        self._warn_of_losses(found)
         self._workers.warn_once(
             self._found.cut_short(),
             NotChecked(
@@ -178,6 +184,7 @@ class Surroundings:
         return {
             "sources": self.sources.save(self._scopes[-1].variables()),
             "census": vars(found),
+            "graph": graph,
             "bindings": find_bindings(self.census, self._found.kept_objects()),
             "addresses": save_addresses(self.census),
             "offsets": save_offsets(self.census),
@@ -191,6 +198,7 @@ class Surroundings:
     def seek(self, saved: StateDict) -> None:
         """Sets the result of `save` that this worker is replaying towards."""
         self._goal = saved
+        self._found.goal = saved.get("graph")
         self.sources.seek(saved["sources"])
         self.findings.rules, _ = saved["effects"]
 
@@ -209,6 +217,7 @@ class Surroundings:
         self.findings.dependences, self.ordering.streaks = saved["order"]
         if saved["census"]:
             failed += self._found.load(Found(**saved["census"]))
+            self._found.goal = None
             failed += load_offsets(self.census, saved["offsets"])
             hooks = backward_hooks(self._registry)
             different = hooks.symmetric_difference(saved.get("hooks", hooks))

@@ -6,7 +6,7 @@ The model, optimizer and scheduler are registered with the job as separate kept 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Container, Iterator, MutableMapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,15 +18,16 @@ from teson.launch.compat import FREE_SETTINGS
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.streams import StreamPass
 from teson.launch.data.seeking import StreamSeeker
+from teson.launch.graph.kept_data import DataPath, StateWithData, assign_at, data_among, without
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
 from teson.launch.state.model_index import tensors_of
-from teson.launch.state.registry import UncomparedState, load_changed
 from teson.launch.state.values import as_data, digest, restore_entries
 from teson.launch.state.variables import Variable, walk
 from teson.launch.step.loop_scope import LoopScope
+from teson.launch.step.stored_states import load_changed
 
 from .checkpoints import check_best_model
 from .data import (
@@ -56,7 +57,7 @@ class DeferredCall(NamedTuple):
     operand: object
 
 
-class TrainerRun(UncomparedState):
+class TrainerRun(StateWithData):
     """Tesón's state for one trainer, which is stored in `trainer._teson`."""
 
     def __init__(self, trainer: Any) -> None:
@@ -301,6 +302,23 @@ class TrainerRun(UncomparedState):
             "callbacks": handler.own_state(),
             "runs": handler.trackers.runs,
         }
+
+    def data(self) -> dict[DataPath, object]:
+        """A path begins with the position of the trainer or the callback in `owners`."""
+        is_rebuilt = self._trainer.callback_handler.unchanged_data.has
+        found = {}
+        for number, (_, owner) in enumerate(self.owners()):
+            found.update(data_among(attributes_of(owner, is_rebuilt), (number,)))
+        return found
+
+    def without_data(self, state: StateDict, paths: Container[DataPath]) -> StateDict:
+        every = enumerate([state["attributes"], *state["callbacks"]])
+        own, *callbacks = (without(each, paths, (number,)) for number, each in every)
+        return state | {"attributes": own, "callbacks": callbacks}
+
+    def load_data(self, path: DataPath, value: object) -> None:
+        for _, owner in self.owners()[path[0] :][:1]:  # An edit may have removed the callback.
+            assign_at(owner, path[1:], value)
 
     def load_state_dict(self, state: StateDict) -> None:
         trainer = self._trainer

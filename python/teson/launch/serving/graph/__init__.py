@@ -1,10 +1,1 @@
-"""Saves and restores an actor's attributes as one object graph (docs/formats/checkpoint.md).
-
-`pickle` writes the built-in containers, with their shared references and cycles. Every other object
-is a *persistent id*, so the pickle names no class or function, and loading it calls none.
-
-A restarted worker runs the actor's constructor, and so has that constructor's objects, the
-*originals* (originals.py). A load fills an original in place, so that closures, modules and loaders
-which refer to the original stay valid. An original is *opaque* if the graph only refers to it, as
-to a module or a logger. The registry or the census saves what changes inside an opaque object.
-"""
+"""Saves and restores an actor's attributes as one object graph (launch/graph)."""

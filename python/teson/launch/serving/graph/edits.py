@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from teson.launch.graph import kinds
+from teson.launch.graph.constants import are_same, is_immutable
+from teson.launch.graph.kinds import Table
+from teson.launch.graph.originals import Name, Original, parts_of, step_of
+from teson.launch.graph.reader import ABSENT
 from teson.launch.state.stamps import is_clock
-from teson.launch.state.variables import ATOMS
 
-from . import kinds
-from .constants import are_same, is_constant
-from .kinds import Table
-from .originals import Changed, Name, Original, parts_of, step_of, text_of
-
-ABSENT: Any = object()  # stands for a value that only the constructor can give
+from .originals import Changed, text_of
 
 
 class Edits:
@@ -100,9 +99,3 @@ def _differ(value: object, live: list[Any], saved: list[Any]) -> bool:
     if isinstance(value, set):
         return set(live[2:]) != set(saved[2:])
     return not are_same(tuple(live), tuple(saved))
-
-
-def is_immutable(value: Any) -> bool:
-    if isinstance(value, tuple):
-        return all(map(is_immutable, value))
-    return type(value) in ATOMS or is_constant(value)

@@ -12,9 +12,9 @@ import torch
 
 from teson.launch.state.values import digest, hash_text, is_ordinary
 
-from .graph import kinds
-from .graph.constants import is_constant
-from .graph.originals import parts_of
+from . import kinds
+from .constants import is_constant
+from .originals import parts_of
 
 _EXACT = frozenset({type(None), bool, int, str, bytes})
 _ADDRESS_MIN = 1 << 40  # A larger integer may be an `id`, or a time in nanoseconds.
@@ -62,17 +62,15 @@ class _Digester:
             return tuple(value.shape), elements if is_exact else self._note_floats(elements)
         if cls is numpy.ndarray and not value.dtype.hasobject:
             elements = str(digest(value))
-            return value.shape, self._note_floats(
-                elements
-            ) if value.dtype.kind in "fc" else elements
+            is_exact = value.dtype.kind not in "fc"
+            return value.shape, elements if is_exact else self._note_floats(elements)
         if cls is not torch.device and (is_constant(value) or isinstance(value, enum.Enum)):
             return str(value)
         if isinstance(value, (type, types.FunctionType)):
             return value.__qualname__
         if is_set:
-            return sorted(repr(self.describe(each)) for each in value if _is_plain(each)), len(
-                value
-            )
+            plain = [repr(self.describe(each)) for each in value if _is_plain(each)]
+            return sorted(plain), len(value)
         is_data = isinstance(value, tuple) or kinds.is_own_data(cls) or kinds.is_record(cls)
         if not is_data or isinstance(value, kinds.GENERATORS):
             return cls.__name__

@@ -41,6 +41,12 @@ def geometry_of(array: Any) -> Geometry:
     return Geometry(array.dtype, tuple(array.shape), strides)
 
 
+def bytes_of(array: Any) -> int:
+    """Returns the size of the memory that a view spans, all of which is saved."""
+    span = _span_of(array)
+    return span.end - span.begin
+
+
 def _span_of(array: Any) -> Span:
     device = "cpu" if type(array) is numpy.ndarray else str(array.device)
     dtype, shape, strides = geometry_of(array)
@@ -52,7 +58,7 @@ def _span_of(array: Any) -> Span:
 
 
 def _whole_memory(original: Original | None) -> torch.Tensor | None:
-    """Views all bytes of the allocation in which the constructor has put an array."""
+    """Views all bytes of the allocation in which an original array has been made."""
     if not original or not original.address:
         return None
     array: Any = original.get()
@@ -71,7 +77,7 @@ def _whole_memory(original: Original | None) -> torch.Tensor | None:
 def _allocations(originals: Originals) -> list[tuple[Span, Name]]:
     """Returns the originals' allocations in their order, except for those within others."""
     found = []
-    for original in originals.by_name.values():
+    for original in originals.arrays():
         if (memory := _whole_memory(original)) is not None:
             found.append((_span_of(memory), original.name))
     outermost: list[tuple[Span, Name]] = []
@@ -101,14 +107,15 @@ def _merge(arrays: Sequence[Any]) -> list[Span]:
 
 
 def save(arrays: Sequence[Any], originals: Originals) -> StateDict:
-    """Returns the blocks, and each array's block and offset. The caller keeps the arrays alive."""
+    """Returns the blocks, and each array's block and offset."""
     spans = _merge(arrays)
     numbers = {span: number for number, span in enumerate(dict.fromkeys(spans))}
-    allocations = _allocations(originals)
+    allocations = _allocations(originals) if arrays else []
     starts = [span[:2] for span, _ in allocations]
     blocks = []
     for span in numbers:
         data = tensor_at(span.begin, span.end - span.begin, torch.uint8, torch.device(span.device))
+        vars(data)["_teson_arrays"] = arrays  # They own the memory, and may be temporaries.
         home = None
         index = bisect.bisect(starts, span[:2]) - 1
         if index >= 0 and _contains(allocations[index][0], span):
@@ -139,7 +146,7 @@ class Memory:
         spared = set()
         changed = set()
         for index, name, first_digest in saved["originals"]:
-            original = originals.by_name.get(name)
+            original = originals.named(name)
             if first_digest is None:
                 changed.add(self._places[index][0])
             if not original or original.role != Role.ARRAY:
@@ -180,10 +187,11 @@ def _place(
     keeps_values: bool,
 ) -> torch.Tensor:
     """Returns the memory in which a block is to live."""
-    whole = _whole_memory(originals.by_name.get(home[0])) if home else None
+    whole = _whole_memory(originals.named(home[0])) if home else None
     if home and whole is not None and len(whole) == home[2]:
         memory = whole[home[1] : home[1] + len(data)]
-        if not keeps_values:
+        # An unchanged array may lie in a file that is mapped read-only.
+        if not keeps_values and not torch.equal(memory, data.to(memory.device)):
             with torch.inference_mode(memory.is_inference()):
                 memory.copy_(data)
         return memory

@@ -70,6 +70,12 @@ def is_constant(value: object) -> bool:
     return type(value) in _TYPES or issubclass(type(value), (numpy.generic, numpy.dtype))
 
 
+def is_immutable(value: Any) -> bool:
+    if isinstance(value, tuple):
+        return all(map(is_immutable, value))
+    return type(value) in ATOMS or is_constant(value)
+
+
 def dumps(value: object) -> bytes:
     """Raises PicklingError if the constant has a part that is none."""
     file = io.BytesIO()

@@ -21,6 +21,7 @@ from typing import Any, Callable, NamedTuple, TypeVar
 import numpy
 import torch
 
+from teson.launch.state.census import runs_in_threads
 from teson.launch.state.holders import slots_of
 from teson.launch.state.variables import is_user_class
 
@@ -60,7 +61,8 @@ def _read_set(elements: set[object]) -> list[object]:
 def _fill_set(elements: set[object], contents: list[Any]) -> None:
     slots, finger, *order = contents
     set.__init__(elements, order)
-    set_layout.arrange(elements, order, set_layout.Layout(slots, finger))
+    if not runs_in_threads():
+        set_layout.arrange(elements, order, set_layout.Layout(slots, finger))
 
 
 def _read_simple_queue(waiting: queue.SimpleQueue[object]) -> list[object]:
@@ -135,6 +137,7 @@ KINDS: dict[type, Kind] = {
 }
 # The contents of these are copies, and no objects of the graph.
 GENERATORS = random.Random, torch.Generator, numpy.random.Generator, numpy.random.RandomState
+FOR_THREADS = queue.Queue, queue.SimpleQueue, threading.Event
 _PLAIN_STANDARD = (
     *(collections.Counter, collections.ChainMap, collections.UserList, collections.UserString),
     *(collections.UserDict, queue.LifoQueue, queue.PriorityQueue, argparse.Namespace),

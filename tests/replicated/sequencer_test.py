@@ -232,6 +232,14 @@ def test_no_call_of_an_earlier_program_runs_without_an_answer(tmp_path):
     assert world.read() == [b"answered", b"new"]
 
 
+def test_an_unforeseen_error_fails_the_calls(tmp_path, monkeypatch):
+    world = World(tmp_path)
+    answer = world.front.submit(b"early", is_read=False)
+    monkeypatch.setattr(Journal, "begin_segment", lambda *_: 1 / 0)
+    world.poll()
+    assert "ZeroDivisionError" in str(answer.exception(0))
+
+
 def test_one_checkpoint_is_never_enough_to_prune(tmp_path):
     world = World(tmp_path)
     world.poll()

@@ -124,6 +124,8 @@ class Sequencer:
                 self.fail(str(error))
             except OSError as error:
                 self.fail(f"cannot use the journal in '{self._journal.folder}': {error}")
+            except Exception as error:  # The callers would otherwise wait forever.
+                self.fail(f"an internal error of Tesón: {error!r}")
             return Order(NO_CALL)
 
     def _take(self, request: Request, answer: bytes) -> None:

@@ -88,7 +88,7 @@ class Callee:
         except ValueError as error:
             return "an endpoint", partial(_raise, error)
         if name == ENDPOINT:
-            return name, partial(self._worker.once, partial(self._publisher.send, *args))
+            return name, partial(self._publisher.send, *args)
         return name, lambda: getattr(type(instance), name)(instance, *args, **kwargs)
 
     def _compare(self, call: str, result: Result, earlier: Receipt, number: int) -> None:

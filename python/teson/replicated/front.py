@@ -29,7 +29,7 @@ from .pruning import Pruner
 from .sequencer import INTERRUPTIONS_MAX, Sequencer
 from .settings import Settings
 from .training_job import TrainingJob
-from .weights.protocol import ENDPOINT, Status
+from .weights.protocol import ENDPOINT, Status, Taste, with_pulled
 from .weights.relay import PullRelay
 
 # When the program ends, the job gets this long to save. Then it finishes without the program.
@@ -70,7 +70,9 @@ async def _pull(self: Front, name: str, requests: list[Any]) -> object:
     must_wait = sequencer.is_busy and not await in_thread(sequencer.wait_for_calls, _PULL_SECONDS)
     if must_wait and await in_thread(server.pulls.ask, name, requests, sequencer.answered_call):
         return Status.SENT
-    return await self._teson_call(ENDPOINT, (name, requests, must_wait), {}, is_read=True)
+    status = await self._teson_call(ENDPOINT, (name, requests, must_wait), {}, is_read=True)
+    server.pulled = with_pulled(server.pulled, name, requests, must_wait)
+    return status
 
 
 async def _save_checkpoint(self: Front, name: str) -> str:
@@ -147,6 +149,7 @@ class _Server:
             self._journal.close()
             raise
         self.pulls = PullRelay()
+        self.pulled: list[Taste] = []
         self._listener = Listener(secret_of("link", settings.run_dir), self._serve)
         self._job.start(self._listener.port, self._on_end_of_job)
         # A task would be cancelled by a stop, which may be waiting for a job that has no hosts.
@@ -159,7 +162,7 @@ class _Server:
             self.sequencer.fail(str(error))
             return
         environment = startup.environment(self._in_container)
-        greeting = Greeting(environment, script.program, self._constructor, *history)
+        greeting = Greeting(environment, script.program, self._constructor, *history, self.pulled)
         link.send_bytes(pickle.dumps(greeting))
         while (received := link.recv_bytes()) != PULLS:
             request = Request(*codec.decode(memoryview(received)))

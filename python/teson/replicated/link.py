@@ -40,6 +40,7 @@ class Greeting(NamedTuple):
     constructor: bytes  # the class and its arguments, as an actor's message
     outcome: bytes  # of the constructor, if it has run before
     first_trusted_call: int  # Faulty hardware may have computed the gradients of earlier calls.
+    pulled: list[Any]  # the latest `Taste`s of the generators (weights/protocol.py)
 
 
 class Request(NamedTuple):

@@ -98,7 +98,7 @@ class CallLoop:
     def __init__(self, front: FrontClient, greeting: Greeting) -> None:
         self._front = front
         self._worker = ServingWorker()
-        self._publisher = Publisher(self._worker, front.connect_for_pulls)
+        self._publisher = Publisher(self._worker, front.connect_for_pulls, greeting.pulled)
         self._callee = Callee(self._worker, greeting, self._publisher)
         self._reports = ServiceReports(self._worker)
         self._answer: Answer | None = self._callee.answer_of_constructor  # until the front has it

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 # Every replicated actor has this read-only endpoint.
 ENDPOINT = "_send_weights"
+TASTES_MAX = 4  # Each takes a copy of a module in the learner's host memory.
 
 
 class Held(NamedTuple):
@@ -46,6 +47,31 @@ class Request(NamedTuple):
     communicator: bytes | None  # the id of the one that the generator has from its last broadcast
     is_module: bool = False  # whether the tensors go into a module, in the dtypes that it has
     hashes_on_cpu: bool = True  # how the checksums in `held` were computed
+
+
+class Taste(NamedTuple):
+    """What the generators that can share a version have in common."""
+
+    name: str  # of the learner's attribute
+    form: Form
+    dtypes: tuple[tuple[str, str], ...]  # of the tensors that the generator has, by name
+    hashes_on_cpu: bool
+
+
+def taste_of(name: str, request: Request) -> Taste:
+    held = {} if request.form.dtype or not request.is_module else request.held
+    dtypes = tuple((key, each.dtype) for key, each in held.items())
+    return Taste(name, request.form, dtypes, request.hashes_on_cpu)
+
+
+def with_pulled(
+    tastes: list[Taste], name: str, requests: list[Request], has_waited: bool
+) -> list[Taste]:
+    """Returns the latest tastes for which a leader should hold a version, after this pull.
+
+    A broadcast needs no copy in host memory, unless generators pull during updates."""
+    new = [taste_of(name, each) for each in requests if each.gpu is None or has_waited]
+    return list(dict.fromkeys([*new, *tastes]))[:TASTES_MAX]
 
 
 class Status(enum.Enum):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from functools import partial
 from typing import Callable
 
 from teson.common.encoding import codec
@@ -12,9 +13,8 @@ from teson.launch.serving.worker import ServingWorker
 
 from ..link import Link
 from .connection import ERRORS
-from .protocol import Request, Status
+from .protocol import Request, Status, Taste, taste_of, with_pulled
 from .sender import Sender
-from .versions import Taste, taste_of
 
 # A version is dropped once so many updates in a row have been published for nobody.
 _UNPULLED_MAX = 16
@@ -27,7 +27,11 @@ class Publisher:
     that follows an answer never gets an older version. A thread takes the front's pulls over a link
     of their own, and declines one unless this worker has published after all answered calls."""
 
-    def __init__(self, worker: ServingWorker, connect: Callable[[], Link]) -> None:
+    def __init__(
+        self, worker: ServingWorker, connect: Callable[[], Link], pulled: list[Taste]
+    ) -> None:
+        """`pulled` says what generators have asked for before this worker began."""
+        self._pulled = pulled  # A worker that comes to lead publishes these unasked.
         self._worker = worker
         self._connect = connect
         self._sender = Sender(worker.updates_of)
@@ -37,7 +41,13 @@ class Publisher:
         self._thread: threading.Thread | None = None
 
     def send(self, name: str, requests: list[Request], has_waited: bool) -> Status:
-        """Serves a pull between two calls. All workers call this through `once`."""
+        """Serves a pull between two calls. All workers call this."""
+        status: Status = self._worker.once(partial(self._send, name, requests, has_waited))
+        if not self._worker.leads:
+            self._pulled = with_pulled(self._pulled, name, requests, has_waited)
+        return status
+
+    def _send(self, name: str, requests: list[Request], has_waited: bool) -> Status:
         learner = self._worker.instance
         self.publish(call_seconds=0.0)
         status = self._sender.send(learner, name, requests)
@@ -53,7 +63,7 @@ class Publisher:
     def publish(self, call_seconds: float) -> None:
         """Only a checksum shows a write through `.data`, so a check follows any slow call."""
         number = self._worker.next_call - 1
-        if number == self._published_call:
+        if number == self._published_call and not self._pulled:
             return
         has_written = self._worker.has_written_weights or number > self._published_call + 1
         if self._sender.versions and (has_written or call_seconds > self._check_seconds):
@@ -65,6 +75,10 @@ class Publisher:
                     self._sender.versions = {key: each for key, each in versions if key != taste}
             seconds = time.monotonic() - began
             self._check_seconds = min(self._check_seconds or seconds, seconds)
+        while self._pulled:
+            if (taste := self._pulled.pop()) not in self._sender.versions:
+                self._unpulled[taste] = 0
+                self._renew(taste)
         self._published_call = number
         self._listen()
 

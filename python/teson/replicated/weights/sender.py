@@ -13,13 +13,12 @@ from teson.launch.serving.worker import steps_taken
 
 from . import broadcasts
 from .forms import weights_in
-from .protocol import Offer, Request, Status
+from .protocol import TASTES_MAX, Offer, Request, Status, Taste, taste_of
 from .tensors import checksum, gpu_among, name_of, tensors_of
-from .versions import Taste, Version, dtype_for, shapes_of, taste_of
+from .versions import Version, dtype_for, shapes_of
 
 # While generators have yet to take so many bytes of older versions, no new version is copied.
 BACKLOG_BYTES_MAX = 4 << 30
-_TASTES_MAX = 4  # Each takes a copy of a module in host memory.
 
 
 class Sender:
@@ -56,7 +55,7 @@ class Sender:
         version = Version(module, taste, self._number_of(module), earlier, requests)
         self._alive.add(version)
         others = [pair for pair in self.versions.items() if pair[0] != taste]
-        self.versions = dict([*others, (taste, version)][-_TASTES_MAX:])
+        self.versions = dict([*others, (taste, version)][-TASTES_MAX:])
         return version
 
     def has_backlog(self) -> bool:

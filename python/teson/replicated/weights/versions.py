@@ -13,23 +13,8 @@ from teson.common.encoding.arrays import to_torch_dtype
 from . import deltas
 from .connection import ERRORS, Connection
 from .forms import Weight, weights_in
-from .protocol import Form, Header, Offer, Request
+from .protocol import Form, Header, Offer, Request, Taste
 from .tensors import checksum, memory_of, name_of, tensors_of
-
-
-class Taste(NamedTuple):
-    """What the generators that can share a version have in common."""
-
-    name: str  # of the learner's attribute
-    form: Form
-    dtypes: tuple[tuple[str, str], ...]  # of the tensors that the generator has, by name
-    hashes_on_cpu: bool
-
-
-def taste_of(name: str, request: Request) -> Taste:
-    held = {} if request.form.dtype or not request.is_module else request.held
-    dtypes = tuple((key, each.dtype) for key, each in held.items())
-    return Taste(name, request.form, dtypes, request.hashes_on_cpu)
 
 
 def dtype_for(weight: Weight, form: Form, held: str | None) -> torch.dtype:

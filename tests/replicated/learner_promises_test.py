@@ -111,6 +111,7 @@ def test_answered_calls_survive_errors_kills_and_another_mesh(case, spawn, fault
     learner = spawn(Researcher, replicas=2, sets=["cluster.min_replicas=1"])
     assert call(learner.begin, "a") == plain.begin("a")
     call(learner.train, 1)
+    call(learner.write, str(case.folder / "log"))
     stamp = call(learner.stamp)
 
     assert type(error_of(learner.fail).exception) is KeyError
@@ -137,6 +138,7 @@ def test_answered_calls_survive_errors_kills_and_another_mesh(case, spawn, fault
     assert_pulls(learner, 1, 2, 3)
     assert_pulls(learner, 1, 2, 3, name="average")
     assert logged(folder) == [(1, 0.1), (2, 0.2), (3, 0.3)] and faults.empty()
+    assert (case.folder / "log").read_text() == "line\n"
 
 
 def test_a_refused_call_has_no_effect_and_a_replay_is_held_to_its_answers(case, spawn, faults):
@@ -166,6 +168,15 @@ def test_a_pull_does_not_wait_for_an_update(case, spawn):
     gate.touch()
     update.get(HANG_SECONDS)
     assert_pulls(learner, 1, 2)
+
+    # Neither does the first pull from another leader.
+    gate.unlink()
+    kill_job(case)
+    call(learner.note, 0)
+    update = learner.train.call_one(3, until=str(gate))
+    assert_pulls(learner, 1, 2)
+    gate.touch()
+    update.get(HANG_SECONDS)
 
 
 def test_a_run_branches_rewinds_and_takes_edits(case, spawn, faults):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import traceback
+from contextlib import AbstractContextManager
 from typing import Any, Callable, NamedTuple, NoReturn
 
 from teson.common.encoding import codec, names
@@ -89,6 +90,7 @@ class Call:
         self.outcome = Outcome()
         self.is_in_audit = False
         self.before_step: Callable[[], None] = lambda: None
+        self.around_round: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
         self._earlier = earlier or Outcome()
         self._is_read_only = is_read_only
         self._round = -1

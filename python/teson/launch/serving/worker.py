@@ -6,7 +6,6 @@ import itertools
 import sys
 import traceback
 from collections.abc import Iterator
-from contextlib import nullcontext
 from functools import partial
 from types import FrameType
 from typing import Any, Callable, NamedTuple
@@ -24,8 +23,8 @@ from teson.launch.step.rounds import Claims, Item, Round, RoundKind, is_power_of
 from teson.launch.tensor.sharded_tensor import full_tensor
 
 from .actor_state import ActorState
+from .appends import Appends
 from .changes import ChangeWatch
-from .replayed_appends import ReplayedAppends
 
 __all__ = ["Result", "ServingWorker", "digest_of", "full_tensor", "on_host", "steps_taken"]
 
@@ -55,7 +54,7 @@ class ServingWorker:
         self._runner = current.runner()
         self._workers = self._runner.workers
         self._workers.has_witnesses = False
-        self._appends = ReplayedAppends()
+        self._appends = Appends(lambda: self._workers.leads)
         self._claims: Claims = {}  # on the call that has just run
         self._cleared: list[torch.Tensor] | None = None  # See `_note_cleared_gradients`.
 
@@ -71,7 +70,9 @@ class ServingWorker:
     def iterations(self) -> Iterator[None]:
         """Loads any saved state first. After a stop, it calls `__cleanup__` and exits."""
         scope = LoopScope("the replicated actor", _frame_with(self.instance))
-        for _ in self._runner.script.loop(itertools.count(), scope):
+        for number, _ in enumerate(self._runner.script.loop(itertools.count(), scope)):
+            if number == 0:  # Until the load, a restarted worker's files are spared.
+                self._appends.find_open_logs()
             if self._workers.rehearses:
                 if clean_up := getattr(self.instance, "__cleanup__", None):
                     clean_up(None)
@@ -142,6 +143,7 @@ class ServingWorker:
         sharding = self._runner.sharding
         in_wave = partial(sharding.compute_wave, RoundKind.once, compute) if sharding else compute
         reply, needs_step = self._round(RoundKind.poll, in_wave)
+        self._appends.settle()
         return reply, bool(needs_step)
 
     def take_empty_step(self) -> None:
@@ -168,7 +170,7 @@ class ServingWorker:
         output.is_replaying = earlier is not None
         with self._runner.script.position.in_call(self._workers.step, state.round_counts):
             with self._changes.saving(name), state.updates.counting(call):
-                with self._appends.dropping() if earlier else nullcontext():
+                with self._appends.in_call(is_replay=earlier is not None):
                     value, error = self._run(call, function, is_journaled=True)
         output.is_replaying = False
         call.outcome.has_raised = error is not None
@@ -198,7 +200,7 @@ class ServingWorker:
         call = Call(None, is_read_only=True)
         values: list[object] = []
         with self._runner.script.position.in_call(key, {}), self._changes.undoing(name, values):
-            with randomness.seeded(torch.initial_seed(), step, key):
+            with randomness.seeded(torch.initial_seed(), step, key), self._appends.in_call(False):
                 value, error = self._run(call, function, is_journaled=False)
                 values.append(value)
         return Result(call.outcome, values[0], error)
@@ -215,6 +217,7 @@ class ServingWorker:
         """Returns the value, or the error for the caller. Raises an error that needs a restart."""
         self._state.begin_call()
         self._cleared = None
+        call.around_round = self._appends.in_round
         call.before_step = self._note_cleared_gradients
         self._workers.call = call
         value = failure = None

@@ -152,7 +152,8 @@ class ScriptState:
             return []
         if earlier := call.earlier_value:
             round_.compute = lambda _: earlier
-        values = self._workers.run(round_)
+        with call.around_round():
+            values = self._workers.run(round_)
         call.end_round(values[0] if round_.kind == RoundKind.once else None)
         return values
 

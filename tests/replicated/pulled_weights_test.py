@@ -2,14 +2,17 @@
 
 import copy
 import random
+import re
 import socket
+import types
 from contextlib import closing
 
 import pytest
 import torch
-from harness import HANG_SECONDS
+from harness import HANG_SECONDS, SOURCE
 from preparing import need
 from sweeps import SEED
+from vllm_engine import Engine
 
 from teson.replicated.weights import deltas
 from teson.replicated.weights.connection import Connection
@@ -124,3 +127,36 @@ def test_the_forms_are_what_the_libraries_save(tmp_path):
     copy.deepcopy(model).merge_and_unload().save_pretrained(tmp_path / "merged")
     merged = Form(lora="merged", checkpoint_names=True)
     assert_is_file(model, merged, tmp_path / "merged/model.safetensors")
+
+
+@pytest.mark.slow
+def test_the_guides_recipe_gives_vllm_the_weights_of_a_new_start(tmp_path):
+    guide = (SOURCE / "docs/guides/replicated_actors.md").read_text()
+    (recipe,) = (x for x in re.findall(r"```py\n(.*?)```", guide, re.S) if "reload_weights" in x)
+    link = Link(tiny("mixtral", num_local_experts=4))
+
+    def started_anew():
+        copy.deepcopy(link.model).bfloat16().save_pretrained(tmp_path)
+        return Engine(need("safetensors.torch").load_file(tmp_path / "model.safetensors"))
+
+    def pull_weights(_, name, into, checkpoint_names=False, dtype=None, cache=None):
+        form = Form(dtype=str(dtype).removeprefix("torch."), checkpoint_names=checkpoint_names)
+        link.pull(into, form, cache)
+
+    engine = started_anew()
+    own = types.SimpleNamespace(cache={})
+    for _ in range(2):
+        for parameter in link.model.parameters():
+            parameter.data.view(-1)[::7] += 1
+        engine.has_prefixes = True
+        names = {"engine": engine, "self": own, "learner": None, "pull_weights": pull_weights}
+        exec(recipe, names | {"torch": torch})
+        torch.testing.assert_close(engine.weights, started_anew().weights, rtol=0, atol=0)
+        assert not engine.has_prefixes
+
+    # The stand-in shows the two mistakes that the recipe avoids.
+    with pytest.raises(KeyError):
+        pull_weights(None, "policy", engine.reload_weights, dtype=torch.bfloat16)
+    pull_weights(None, "policy", engine.load_weights, checkpoint_names=True, dtype=torch.bfloat16)
+    with pytest.raises(AssertionError):
+        torch.testing.assert_close(engine.weights, started_anew().weights)

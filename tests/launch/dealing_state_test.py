@@ -32,7 +32,7 @@ def test_state_that_the_first_batches_do_not_show_is_found(case):
 
 
 def test_state_that_a_streams_first_step_does_not_show_stops_the_run(case):
-    run = launch(case, "run", [SCRIPT, "stream_late_longest"], status=2, **TWO)
+    run = launch(case, "run", [SCRIPT, "stream_late_longest"], status=1, **TWO)
     assert "loading a batch changes `Collator.longest`" in run.text(), run.text()
     assert "the same samples of Stream gave two different" in run.text(), run.text()
 
@@ -48,7 +48,7 @@ def test_state_that_a_streams_first_step_does_not_show_stops_the_run(case):
     ],
 )
 def test_state_that_the_probe_misses_and_that_cannot_be_undone_stops_the_run(case, kind, variable):
-    text = launch(case, "run", [LATE, *kind.split()], status=2, **UNAUDITED).text()
+    text = launch(case, "run", [LATE, *kind.split()], status=1, **UNAUDITED).text()
     last = text.splitlines()[-1]
     assert f"two different batches, and loading changes `{variable}`" in last, text
     assert "TESON_LOAD_ALL=1" in last
@@ -106,7 +106,7 @@ def test_a_batch_that_a_failure_makes_load_after_its_array_has_changed_stops_the
     command = [LATE, "Reweighted"]
     assert_like_plain_python(case, launch(case, "whole", command, **UNAUDITED), command)
     kill = ["kill:replica=0,step=3,phase=apply"]
-    killed = launch(case, "run", command, status=2, inject=kill, **UNAUDITED)
+    killed = launch(case, "run", command, status=1, inject=kill, **UNAUDITED)
     launch(case, "resumed", command, options=["--steps=3"], **UNAUDITED)
     for run in killed, launch(case, "resumed", command, status=2, **UNAUDITED):
         assert "had read ahead was loaded again, and has changed" in run.text(), run.text()

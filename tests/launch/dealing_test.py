@@ -86,9 +86,15 @@ def test_a_subclass_of_dataloader_resumes_within_an_epoch(case):
     assert "the batches come from a Loader" in run.text(), run.text()
 
 
-@pytest.mark.parametrize("kind", ["unrepeatable", "flaky"])
-def test_unrepeatable_data_trains_on_with_one_warning(case, kind):
-    command = [TRAINER, kind, "metered"]
+def test_a_flaky_read_beside_a_growing_cache_looks_like_state_and_needs_consent(case):
+    command = [TRAINER, "flaky", "metered"]
+    run = launch(case, "run", command, options=["--accept-changes"], **KILL)
+    sha_of(run)
+    assert "gave two different batches, and loading changes `Rows.cache`" in run.text(), run.text()
+
+
+def test_unrepeatable_data_trains_on_with_one_warning(case):
+    command = [TRAINER, "unrepeatable", "metered"]
     launch(case, "run", command, replicas=2, sets=WAITING, options=["--steps=3"])
     run = launch(case, "run", command, **KILL)
     sha_of(run)

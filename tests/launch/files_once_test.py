@@ -19,7 +19,7 @@ pytestmark = [
 ]
 
 LOOP = """
-import json, os, shutil, sqlite3, subprocess, sys, time, numpy, torch, teson
+import json, os, pathlib, shutil, sqlite3, subprocess, sys, time, numpy, torch, teson
 job, weight = teson.join(), torch.ones((), requires_grad=True)
 job.keep(weight=weight)
 rank = int(os.environ.get("RANK", 0))
@@ -49,14 +49,14 @@ for step in job.steps(range(6)):
     time.sleep(0.3 * (step in (1, 3) and not is_first_leader))
     if rank == 0:
         count += 1
-        rows = json.load(open("history.json")) if step else []
-        with open("history.json", "w") as file:
-            json.dump([*rows, step], file)
         if not os.path.exists(f"export{step}"):
-            os.mkdir(f"export{step}")
+            pathlib.Path(f"export{step}/logs").mkdir(parents=True)
             torch.save(step, f"export{step}/model.pt")
             die_at("export")
             torch.save(step, f"export{step}/optimizer.pt")
+        rows = json.load(open("history.json")) if step else []
+        with open("history.json", "w") as file:
+            json.dump([*rows, step], file)
         with open("lines", "a") as file:
             print("same", end="", file=file, flush=True)
             die_at("line")
@@ -203,7 +203,7 @@ def test_a_rollback_takes_files_back_unless_they_have_another_writer(case):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("name", "status"), [("{}.pt", 2), ("last.pt", 0)])
+@pytest.mark.parametrize(("name", "status"), [("{}.pt", 1), ("last.pt", 0)])
 def test_a_save_that_has_died_with_the_main_process_fails_the_run_unless_it_is_made_good(
     case, name, status
 ):

@@ -19,6 +19,7 @@ from . import NEVER_JOINED, Refusal, compat, standby
 from .command import run_launched_scripts_here, run_on_large_stack
 from .files import appends, programs, read_only, repeats, results
 from .files.one_writer import writer
+from .files.unshared import is_own_entry
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
@@ -111,7 +112,8 @@ def _protect_files(worker: process.Process) -> None:
     worker.is_restarting = results.current.is_repeating
     writer.current = writer.Writer(run_dir, worker.warn, worker.count)
     writer.current.on_lost_write = lost_writes.add
-    rollback.current = rollback.Rollback(run_dir)
+    is_ours = functools.partial(is_own_entry, run_dir=os.path.realpath(run_dir))
+    rollback.current = rollback.Rollback(run_dir, is_ours)
     file_events.listen(rollback.current.note)
     file_events.listen(undo_log.note)
     file_events.listen(appends.current.note)

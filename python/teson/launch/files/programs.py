@@ -110,10 +110,7 @@ class Programs:
             self._note(child.args, has_failed=code != 0)
         elif confinements and code > 0:
             if not any(each.is_repeat for each in confinements):
-                self._warn_once(
-                    "has started a program that failed. It may not change files here. In a check, "
-                    "the script can skip it, since TESON_CHECK is set"
-                )
+                self._warn_once("has started a program that failed. It may not change files here")
             elif not self._note_of(child.args).exists():
                 child.returncode = code = 0
         return code

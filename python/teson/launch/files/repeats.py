@@ -94,8 +94,9 @@ def sparing(rule: PathRule, is_guarded: bool, is_final: bool = False) -> Iterato
         is_link = original.__name__ in ("link", "symlink")  # A link leaves its source alone.
         affected = arguments[1:] if is_link else arguments
         if not any(map(is_spared, paths_in(affected, keywords))):
-            # The main process may have removed the file.
-            with suppress(FileNotFoundError) if is_guarded else nullcontext():
+            # The main process may have removed the file. `Path.mkdir` needs that error.
+            may_be_gone = is_guarded and original.__name__ != "mkdir"
+            with suppress(FileNotFoundError) if may_be_gone else nullcontext():
                 original(*arguments, **keywords)
         elif original.__name__ in ("rename", "replace"):
             with suppress(OSError):

@@ -11,9 +11,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, Callable
 
 from teson.launch import FilePath, current
+from teson.launch.runtime.rollback import STAGING
 from teson.launch.state.values import is_data
 
-_STAGING = ".teson-partial"
 _TRAINED = re.compile(r"(model|optimizer|scheduler|scaler)[-.]|adapter_")
 _WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors(\.index\.json)?")
 
@@ -63,9 +63,9 @@ def write_atomically(folder: FilePath, write: Callable[[str], object]) -> object
 
     Returns the value of `write`. A list of paths is rewritten to name the final files."""
     target = pathlib.Path(folder)
-    if _STAGING in target.parts:  # An enclosing call will rename the files.
+    if STAGING in target.parts:  # An enclosing call will rename the files.
         return write(str(folder))
-    staging = target / _STAGING
+    staging = target / STAGING
     shutil.rmtree(staging, ignore_errors=True)  # A leader may have died while writing here.
     staging.mkdir(parents=True)
     written = write(str(staging))
@@ -89,5 +89,5 @@ def write_atomically(folder: FilePath, write: Callable[[str], object]) -> object
     shutil.rmtree(staging)
 
     if isinstance(written, (list, tuple)):  # A tokenizer returns the paths of its files.
-        return type(written)(str(path).replace(f"{os.sep}{_STAGING}", "") for path in written)
+        return type(written)(str(path).replace(f"{os.sep}{STAGING}", "") for path in written)
     return written

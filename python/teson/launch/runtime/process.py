@@ -10,6 +10,7 @@ import io
 import json
 import os
 import shlex
+import subprocess
 import threading
 import time
 import traceback
@@ -127,6 +128,9 @@ class Process:
         if type(error).__name__ == "OutOfMemoryError" and self.memory_advice:
             message = f"{message.partition('. GPU ')[0]}. {self.memory_advice}"
             is_mistake |= self.may_not_fit
+        elif CHECKED_EPOCH_STEPS and isinstance(error, subprocess.CalledProcessError):
+            message += ". In a check, a program may not change files; skip it if TESON_CHECK is set"
+            is_mistake = True
         elif "does not have a deterministic implementation" in message:
             message += " `teson launch --no-deterministic` allows such operators"
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)

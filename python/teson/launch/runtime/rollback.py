@@ -15,6 +15,7 @@ import shutil
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Callable
 
 from teson.common.file_events import FileEvent, muted
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles
@@ -24,6 +25,7 @@ from . import notes, process
 from .call_site import is_scripts_call
 from .notices import Cost
 
+STAGING = ".teson-partial"  # the folder in which an export is written before it is renamed
 _JOURNALS_MAX = 16
 _SHARED = "shared"  # the stamp of a file that someone else has changed
 
@@ -31,7 +33,9 @@ _SHARED = "shared"  # the stamp of a file that someone else has changed
 class Rollback:
     """The journals of one run, to which all its workers add."""
 
-    def __init__(self, run_dir: str) -> None:
+    def __init__(self, run_dir: str, is_ours: Callable[[str], bool]) -> None:
+        """`is_ours` tells Tesón's own entries of the run's folder from the script's files."""
+        self._is_ours = is_ours
         self._folder = Path(run_dir, "undo").absolute()
         self._latest = self._folder / "latest"  # names the journal of the latest save
         self._unstamped: set[str] = set()
@@ -72,7 +76,9 @@ class Rollback:
 
     def note(self, event: FileEvent) -> None:
         """Is told of a change that this process is about to make."""
-        if not self.is_recording or not is_scripts_call():
+        if not self.is_recording or self._is_ours(event.path) or not is_scripts_call():
+            return
+        if STAGING in event.path + event.source:  # A library's export must stay whole.
             return
         with suppress(OSError, ValueError):  # The script's write must not fail either.
             journal = self._folder / self._latest.read_text().strip()
@@ -129,6 +135,10 @@ class Rollback:
                 with suppress(ValueError):  # Its writer has died before the change.
                     path, size = json.loads(entry.read_bytes())
                     entries[path] = size, entry.with_suffix("")
+        created = {path for path, (size, _) in entries.items() if size is None}
+        for path, (_, copy) in entries.items():
+            if not created.isdisjoint(map(str, Path(path).parents)):  # Native code has made it.
+                entries[path] = None, copy
         own = {path for path in entries if not self._has_other_writers(path)}
         # A new folder with other files in it stays whole, since it may count as a finished export.
         mixed = [
@@ -145,9 +155,10 @@ class Rollback:
             self._delete(journal)
         self.begin(rounds)
         if paths:
+            more = f" and {len(paths) - 1} more" if paths[1:] else ""
             text = (
-                f"some steps run again, so their changes to '{paths[0]}' and {len(paths) - 1} "
-                f"other paths are undone. The later versions are in '{aside.folder}'"
+                f"some steps run again, so their changes to '{paths[0]}'{more} are undone. The "
+                f"later versions are in '{aside.folder}'"
             )
             process.worker().warn(Cost(text))
 

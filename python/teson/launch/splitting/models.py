@@ -25,7 +25,7 @@ from teson.launch import Refusal
 from teson.launch.compat import SPLIT_MODELS, SPLIT_TORCH, Original
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.runtime.notices import NotChecked
+from teson.launch.runtime.notices import Cost
 from teson.launch.state.values import leaves_of
 from teson.launch.tensor.sharded_compile import never_compile
 
@@ -241,7 +241,7 @@ def _prepare(
 def _warn_of_cache() -> None:
     if torch.is_grad_enabled():
         text = "a training pass asks for a key/value cache, so its tokens are not split"
-        warn = functools.partial(process.worker().warn, NotChecked(f"{text}; pass use_cache=False"))
+        warn = functools.partial(process.worker().warn, Cost(f"{text}; pass use_cache=False"))
         notes.agree("a cache under context parallelism", warn)
 
 

@@ -422,8 +422,10 @@ class Array(Holder):
     """A tensor or a NumPy array. The record has a copy of the elements only for a small array."""
 
     _is_written_quietly = False  # whether a write has bypassed `_version`, as through `.data`
+    _records = 0
 
     def record(self) -> None:
+        self._records += 1
         self._mark = self._quick_mark()
         self._stamp: int | None = None
         self.recorded = self.differences() if self._is_small() else {}
@@ -446,7 +448,7 @@ class Array(Holder):
         """Returns a digest of the elements or of a sample of them, and 0 for a dormant tensor."""
         if type(self.value) is not numpy.ndarray:
             return 0 if self.is_dormant else stamp(self.value)
-        if self.value.nbytes > (_COPIED_BYTES_MAX if self.changes else _HASHED_BYTES_MAX):
+        if self.value.nbytes > (_COPIED_BYTES_MAX if self._records > 1 else _HASHED_BYTES_MAX):
             return stamp(self.value)
         return zlib.crc32(self.value.tobytes())
 

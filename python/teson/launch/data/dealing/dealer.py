@@ -35,6 +35,7 @@ from .watch import LoadWatch
 # Returns the numbers that all workers need of a batch. They must be as many for each batch.
 Measure = Callable[[Any], Sequence[float]]
 _UNREPEATABLE = "unrepeatable data"
+_CHANGED = "the variables that loading changes"
 _STEPS_BETWEEN_CHECKS_MAX = 64
 _ONE_OWNER = 2  # stands for a step whose batches one worker has loaded, and so in order
 _IN_PLACE = 1  # stands for a load's changes that cannot be undone
@@ -191,6 +192,7 @@ class Dealer:
         if not new or is_in_order:
             return
         self._changed += new
+        notes.agree(_CHANGED, lambda: new)  # Another worker may be the one to see a difference.
         self._changed_at = self._runner.workers.step
         text = AsUnderTorchrun(
             f"loading a batch changes {listed(new)}, but only in the process that loads it, as "
@@ -267,19 +269,22 @@ class Dealer:
         key = "late state", source.name
         if obstacle := self.decisions.get(key):
             self.explain(obstacle)
+        fresh = [x for x in (*batches, _read_ahead(batches)) if x and not x.is_fetched]
         owned, changes = self._hold_round(items, batches, measure, is_in_order=bool(obstacle))
-        unknown = {("tried", each) for each in changes - {0, _ONE_OWNER}} - self.decisions.keys()
+        # The first step with state may not yet have a batch that depends on it, so two are tried.
+        trials = [("tried", x, n) for n in range(2) for x in sorted(changes - {0, _ONE_OWNER})]
+        unknown = [each for each in trials if each not in self.decisions]
         if unknown and _IN_PLACE not in changes and not obstacle:
-            # Loading has assigned variables for the first time, and the order may matter.
+            # Loading has begun to assign variables, and the order may matter.
             assert type(source) is DealtPass
             for undo in filter(None, source.watch.undoing.values()):
                 undo()
             dealt = [each.digest for each in batches]
-            for each in filter(None, [*batches, _read_ahead(batches)]):
+            for each in fresh:
                 each.forget()
             owned, _ = self._hold_round(items, batches, measure, is_in_order=True)
             if _ONE_OWNER not in changes:
-                self.decisions |= dict.fromkeys(unknown, "")
+                self.decisions |= {each: "" for each in unknown if each[-1] == unknown[0][-1]}
             if dealt != [each.digest for each in batches]:
                 self.decisions[key] = f"a batch of {source.name} depends on the batches before it"
         if batches[0].early_digest not in (0, batches[0].digest):
@@ -359,10 +364,11 @@ class Dealer:
         """Loads a batch, and returns whether it equals its owner's."""
         if batch.digest is None or batch.own_digest() == batch.digest:
             return True
-        if self._changed:
+        if process.current and notes.path_of(_CHANGED, per_session=False).exists():
+            changed = self._changed or notes.agree(_CHANGED, list[str])
             self._stop_at_difference(
                 f"the same samples of {batch.source.name} gave two different batches, and loading "
-                f"changes {listed(self._changed)}. For plain Python's result, {LOAD_ALL_REMEDY}"
+                f"changes {listed(changed)}. For plain Python's result, {LOAD_ALL_REMEDY}"
             )
         self._warn_of_difference(batch.source.name)
         return False

@@ -66,7 +66,9 @@ class LoadWatch:
             for name in sorted(attributes.keys() - known):
                 changed[f"{path}.{name}"] = partial(attributes.pop, name)
         self.undoing = changed | self.undoing
-        self._left = self._outline()
+        # A new attribute must be watched from now on.
+        has_added = names != [set(each) for each in self._attributes.values()]
+        self._left = None if has_added else self._outline()
         return Loaded(batch, [path.partition("[")[0] for path in changed])
 
     def _search(self, makers: NamedObjects) -> None:

@@ -1,15 +1,19 @@
 """Measures `pull_weights` for SmolLM2-135M in bf16, which AdamW trains at a rate of 1e-6.
 
-Prints a JSON line for each figure. A pull of the changes is timed beside a pull of the whole model,
-both on loopback. The learner keeps its weights in fp32, and sees 16 tokens in each update.
+Prints a JSON line for each figure. The learner keeps its weights in fp32, and sees 16 tokens in
+each update. After each update, a generator on its host pulls over loopback, and then the program
+pulls from another network namespace, over a link of 1 Gbit/s. Both also pull the whole model.
+The namespaces need root. bench/peers/monarch/weights.py moves the same tensors with Monarch.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import pathlib
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -18,29 +22,34 @@ from typing import Any
 from unittest import mock
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "build/release/python"))
+sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "tests/end_to_end"))
 import torch
 import transformers
 
 import teson
-from teson.actor import Actor, endpoint, this_host
+from teson.actor import Actor, cluster_hosts, endpoint
 from teson.replicated import pull_weights
 from teson.replicated.weights.connection import Connection
 
+ROOT = pathlib.Path(__file__).resolve().parent.parent
 MODEL = "HuggingFaceTB/SmolLM2-135M"
-UPDATES, WHOLE_PULLS = (5, 1) if "--quick" in sys.argv else (50, 5)
+UPDATES, WHOLE_PULLS = (3, 1) if "--quick" in sys.argv else (50, 3)
 OPTIONS = ["--set=train.device=cpu", "--set=cluster.heartbeat_ms=1000"]
+SLOW_UPDATE_SECONDS = 5.0
+SKIPPED = 77
 Figure = tuple[str, float, str]  # name, value and unit
 
 
-def load(dtype: torch.dtype) -> Any:
-    return transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=dtype)
+def load(path: str, dtype: torch.dtype) -> Any:
+    return transformers.AutoModelForCausalLM.from_pretrained(path, dtype=dtype)
 
 
 class Learner(Actor):
-    def __init__(self) -> None:
+    def __init__(self, path: str) -> None:
         self.job = teson.join()
-        self.policy = load(torch.float32)
+        self.policy = load(path, torch.float32)
         self.optimizer = torch.optim.AdamW(self.policy.parameters(), lr=1e-6, fused=True)
+        self.small = torch.nn.Linear(512, 512).requires_grad_(False)
 
     @endpoint
     def update(self, tokens: torch.Tensor) -> None:
@@ -48,60 +57,141 @@ class Learner(Actor):
         self.optimizer.step()
         self.optimizer.zero_grad()
 
-
-def timed_pull(learner: Any, model: torch.nn.Module) -> tuple[float, int]:
-    """Returns the seconds, and the bytes that have arrived."""
-    sizes = []
-    receive = Connection.receive_memory
-
-    def counting(connection: Connection, memory: memoryview) -> None:
-        sizes.append(len(memory))
-        receive(connection, memory)
-
-    with mock.patch.object(Connection, "receive_memory", counting):
-        began = time.perf_counter()
-        pull_weights(learner, "policy", into=model)
-        return time.perf_counter() - began, sum(sizes)
+    @endpoint
+    def update_slowly(self) -> None:
+        time.sleep(SLOW_UPDATE_SECONDS)
+        self.small.weight += 1
 
 
-def figures(folder: str) -> Iterator[Figure]:
-    os.environ.update(TESON_ACTOR_DIR=f"{folder}/actors")
-    learner: Any = this_host().spawn_replicated(
-        "learner", Learner, run_dir=f"{folder}/learner", options=OPTIONS
-    )
-    model = load(torch.bfloat16)
-    model_bytes = sum(each.nbytes for each in model.parameters())
-    timed_pull(learner, model)
-    torch.manual_seed(0)
-    pulls = []
-    for _ in range(UPDATES):
-        learner.update.call_one(torch.randint(model.config.vocab_size, (1, 16))).get()
-        pulls.append(timed_pull(learner, model))
-    wholes = []
-    for _ in range(WHOLE_PULLS):
-        expected = [each.clone() for each in model.parameters()]
-        for parameter in model.parameters():
+class Puller:
+    def __init__(self, learner: Any, path: str) -> None:
+        self.learner = learner
+        self.model = load(path, torch.bfloat16)
+
+    def changes(self) -> tuple[float, float]:
+        """Returns a pull's seconds, and the share of the model's bytes that has arrived."""
+        sizes = []
+        receive = Connection.receive_memory
+
+        def counting(connection: Connection, memory: memoryview) -> None:
+            sizes.append(len(memory))
+            receive(connection, memory)
+
+        with mock.patch.object(Connection, "receive_memory", counting):
+            began = time.perf_counter()
+            pull_weights(self.learner, "policy", into=self.model)
+            seconds = time.perf_counter() - began
+        return seconds, sum(sizes) / sum(each.nbytes for each in self.model.parameters())
+
+    def whole(self) -> float:
+        """Also checks that the changes have given the bits of a whole transfer."""
+        expected = [each.clone() for each in self.model.parameters()]
+        for parameter in self.model.parameters():
             parameter.detach().zero_()
-        wholes.append(timed_pull(learner, model)[0])
-        assert all(map(torch.equal, model.parameters(), expected))
+        seconds, _ = self.changes()
+        assert all(map(torch.equal, self.model.parameters(), expected))
+        return seconds
+
+
+class Generator(Actor):
+    def __init__(self, learner: Any, path: str) -> None:
+        self.puller = Puller(learner, path)
+
+    @endpoint
+    def changes(self) -> tuple[float, float]:
+        return self.puller.changes()
+
+    @endpoint
+    def whole(self) -> float:
+        return self.puller.whole()
+
+
+def timed_update(learner: Any) -> float:
+    began = time.perf_counter()
+    learner.update.call_one(torch.randint(49152, (1, 16))).get()
+    return time.perf_counter() - began
+
+
+def pulls_during_an_update(learner: Any) -> list[float]:
+    model = torch.nn.Linear(512, 512)
+    version = pull_weights(learner, "small", into=model)
+    update = learner.update_slowly.call_one()
+    times = []
+    for _ in range(8):
+        time.sleep(SLOW_UPDATE_SECONDS / 20)
+        model.weight.detach().zero_()
+        began = time.perf_counter()
+        assert pull_weights(learner, "small", into=model) == version
+        times.append(time.perf_counter() - began)
+    update.get()
+    return times
+
+
+def milliseconds(name: str, seconds: list[float]) -> Figure:
+    return f"{name}.p50_ms", statistics.median(seconds) * 1e3, "ms"
+
+
+def figures(folder: str, path: str) -> Iterator[Figure]:
+    hosts = cluster_hosts()
+    learner: Any = hosts.spawn_replicated(
+        "learner", Learner, path, run_dir=f"{folder}/learner", options=OPTIONS
+    )
+    near: Any = hosts.spawn_procs(name="near").spawn("near", Generator, learner, path)
+    far = Puller(learner, path)
+    torch.manual_seed(0)
+    alone = [timed_update(learner) for _ in range(1 + WHOLE_PULLS)][1:]
+    near.changes.call_one().get()
+    far.changes()
+    rounds = [
+        (timed_update(learner), near.changes.call_one().get(), far.changes())
+        for _ in range(UPDATES)
+    ]
+    updates, near_pulls, far_pulls = map(list, zip(*rounds))
+    shares = [share for _, share in far_pulls]
+    yield "bytes.of_model.p50", statistics.median(shares), "ratio"
+    yield "bytes.of_model.max", max(shares), "ratio"
+    yield milliseconds("update.without_pulls", alone)
+    yield milliseconds("update.with_pulls", updates)
+    yield milliseconds("loopback.changes", [seconds for seconds, _ in near_pulls])
+    yield milliseconds("loopback.whole", [near.whole.call_one().get() for _ in range(WHOLE_PULLS)])
+    yield milliseconds("1gbit.changes", [seconds for seconds, _ in far_pulls])
+    yield milliseconds("1gbit.whole", [far.whole() for _ in range(WHOLE_PULLS)])
+    yield "during_update.max_ms", max(pulls_during_an_update(learner)) * 1e3, "ms"
     learner.stop().get()
 
-    seconds, sizes = zip(*pulls)
-    yield "bytes.of_model.p50", statistics.median(sizes) / model_bytes, "ratio"
-    yield "bytes.of_model.max", max(sizes) / model_bytes, "ratio"
-    yield "changes.p50_ms", statistics.median(seconds) * 1e3, "ms"
-    yield "whole.p50_ms", statistics.median(wholes) * 1e3, "ms"
 
-
-def main() -> None:
-    # Actors print to this program's stdout, where tools/bench expects only figures.
-    results = os.fdopen(os.dup(sys.stdout.fileno()), "w")
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    with results, tempfile.TemporaryDirectory(prefix="teson-bench-") as folder:
-        for name, value, unit in figures(folder):
+def program(folder: str, path: str) -> None:
+    """Runs under `teson run`, in the namespace `login`."""
+    with open(f"{folder}/figures", "w") as results:
+        for name, value, unit in figures(folder, path):
             line = {"name": f"pull_weights.{name}", "value": value, "unit": unit}
             print(json.dumps(line), file=results, flush=True)
 
 
+def main() -> None:
+    from harness import Skip  # type: ignore[import-not-found]
+    from huggingface_hub import snapshot_download
+    from namespaces import Cluster
+
+    path = snapshot_download(MODEL, allow_patterns=["config.json", "model.safetensors"])
+    with contextlib.ExitStack() as stack:
+        folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="teson-")))
+        try:
+            cluster = stack.enter_context(Cluster(1, folder))
+        except Skip as reason:
+            print(reason, file=sys.stderr)
+            sys.exit(SKIPPED)
+        cluster.limit("1gbit")
+        variables = {"TESON_SSH": str(cluster.ssh), "TESON_ACTOR_DIR": f"{folder}/actors"}
+        command = [*cluster.on("login"), ROOT / "build/release/bin/teson", "run", "--hosts=n1"]
+        command += ["--interface=line", __file__, "program", folder, path, *sys.argv[1:]]
+        # Actors print to the program's stdout, where tools/bench expects only figures.
+        subprocess.run(command, env=os.environ | variables, stdout=sys.stderr, check=True)
+        print((folder / "figures").read_text(), end="")
+
+
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:2] == ["program"]:
+        program(*sys.argv[2:4])
+    else:
+        main()

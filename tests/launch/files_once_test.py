@@ -171,6 +171,7 @@ def test_a_block_that_all_workers_run_writes_once_although_its_main_process_dies
 
 
 @pytest.mark.slow
+@pytest.mark.cold  # The imports of torch touch files too.
 def test_a_check_changes_no_file_and_leaves_none(case):
     (case.folder / "a.py").write_text(LOOP + DESTROYS.replace("FIRST", "4"))
     plain(case, ["a.py"])

@@ -30,7 +30,7 @@ PYTHON = Dependency(
         "sys": "_getframe _current_frames",
         "builtins": "open=",
         "io": "open=",
-        "tempfile": "tempdir= mkdtemp= _mkstemp_inner=",
+        "tempfile": "tempdir= mkdtemp= _mkstemp_inner= _get_default_tempdir=",
         "os:_Environ": "__setitem__=",
         "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate= "
         "mkdir= execvp= execvpe= stat= lstat= access= readlink= listdir= scandir= chmod= utime= "

@@ -6,6 +6,8 @@ import importlib
 import random
 from typing import Any, Callable
 
+from teson.common.dependency import Original
+from teson.common.file_events import muted
 from teson.common.imports import AfterImport
 from teson.launch.compat import HTTPX, HTTPX2, PEFT, PRETRAINED, PYTHON, RANKS, TORCHDATA, URLLIB3
 from teson.launch.state.secrets import note_response
@@ -19,8 +21,15 @@ def adapter(name: str, *arguments: object) -> Callable[[Any], None]:
     return lambda _: getattr(importlib.import_module(module), function)(*arguments)
 
 
+def _find_temporary_folder(original: Original, *candidates: object) -> object:
+    """tempfile writes a probe while it holds its lock, which an observer of files would need."""
+    with muted():
+        return original(*candidates)
+
+
 def adapt_writers(is_sharded: bool) -> None:
     """Adapts the libraries that write files without Python's `open`."""
+    PYTHON.wrap("tempfile:_get_default_tempdir")(_find_temporary_folder)
     hooks = {
         "h5py": adapter("hdf5.adapt"),
         "numpy": adapter("numpy.adapt"),

@@ -87,9 +87,7 @@ class UnsharedPaths:
         folders.append(os.path.join(os.environ.get("TRITON_HOME") or home, ".triton"))
         folders += filter(None, map(os.environ.get, _CACHE_VARIABLES))
         # A variable may name a folder that holds the script's output too, as HF_HOME=/data does.
-        general = {
-            *lineage(os.getcwd()),
-            *lineage(self._run_dir),
-            _real_path(tempfile.gettempdir()),
-        }
+        # `gettempdir` would wait for ever if its own probe has caused this call.
+        temporary = tempfile.tempdir or os.environ.get("TMPDIR") or "/tmp"
+        general = {*lineage(os.getcwd()), *lineage(self._run_dir), _real_path(temporary)}
         return set(map(_real_path, folders)) - general

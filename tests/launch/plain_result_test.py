@@ -45,8 +45,8 @@ def test_a_meter_that_each_stage_makes_on_first_use(case):
     assert "{'equal': 1}" in plain(case, [SCRIPTS / "generated_trainers.py", 202856, 1])
 
 
-def test_an_object_that_was_replaced_only_once_before_a_restart_is_named(case):
-    assert "{'named': 1}" in plain(case, [SCRIPTS / "generated_trainers.py", 2056, 1])
+def test_an_object_that_was_replaced_only_once_before_a_restart_is_restored(case):
+    assert "{'equal': 1}" in plain(case, [SCRIPTS / "generated_trainers.py", 2056, 1])
 
 
 def test_every_tuner_of_peft(case):
@@ -429,14 +429,14 @@ print("RESULT", [list(table.values()) for table in (lazy, eager, state["counts"]
     assert result_in(text) == [[[6, 12]] * 3] and "teson: `" not in text, text
 
 
-def test_a_scheduler_that_a_callback_replaces_is_named_and_fails_the_witness(case):
+def test_a_scheduler_that_a_callback_replaces_is_named_and_stops_the_resume(case):
     code = """if self.calls == 2:
             trainer.lr_scheduler = transformers.get_scheduler("cosine", trainer.optimizer, 3, 6)"""
     (case.folder / "a.py").write_text(CALLBACK.format(code))
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, options=["--steps=3"]).text()
     assert "`trainer.lr_scheduler` changed by step 2" in text, text
-    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, status=1).text()
-    assert "step 4 differs in the state of optimizer" in text, text
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, status=2).text()
+    assert "has not restored `trainer.lr_scheduler`" in text, text
 
 
 def test_a_count_that_will_change_the_loss_is_computed_in_order(case):

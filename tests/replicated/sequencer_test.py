@@ -12,7 +12,7 @@ import threading
 import types
 
 import pytest
-from sweeps import SEED, amount
+from sweeps import SEED, sample
 
 from teson.actor import SupervisionError
 from teson.common.encoding import codec
@@ -124,9 +124,11 @@ def test_an_answered_call_has_taken_effect_exactly_once(tmp_path, seed):
 
 
 @pytest.mark.soak
-def test_further_seeds(tmp_path):
-    for seed in range(8, amount(60, 600)):
-        simulate(tmp_path / str(seed), seed)
+@pytest.mark.parametrize("first", sample(range(8, 5008, 500), 1))
+def test_500_further_seeds(tmp_path, first):
+    """A run's cost grows faster than its length, so only every 50th has the whole length."""
+    for seed in range(first, first + 500):
+        simulate(tmp_path / str(seed), seed, TURNS if seed % 50 == 0 else TURNS // 6)
         shutil.rmtree(tmp_path / str(seed))
 
 
@@ -165,13 +167,13 @@ def test_the_simulation_finds_a_planted_bug(tmp_path, monkeypatch, name):
             simulate(tmp_path / str(seed), seed)
 
 
-def simulate(tmp_path, seed):
+def simulate(tmp_path, seed, turns=TURNS):
     dice = random.Random(f"{SEED} {seed}")
     world = World(tmp_path)
     answers = {}
     abandoned = set()  # the calls whose program has ended before any worker had them
     held = None  # the number from which calls wait for a named checkpoint
-    for turn in range(TURNS):
+    for turn in range(turns):
         kind = dice.randrange(100)
         if held and (checkpoint := world.pruner.checkpoint_before(held)):
             assert dict(world.saved)[checkpoint.path][1] == held, "a named checkpoint is off"
@@ -204,11 +206,12 @@ def simulate(tmp_path, seed):
     if held:
         world.start_program()
     calls = world.read()
-    assert not world.failures and world.journal.first > 1, world.failures
+    assert not world.failures, world.failures
     assert not abandoned & set(calls), "an abandoned call has run"
     assert calls == sorted(set(calls), key=int)
     answered = {call: each for call, each in answers.items() if each.done()}
-    assert len(answered) > 100
+    # A short run may have pruned nothing, and answered little.
+    assert turns < TURNS or (world.journal.first > 1 and len(answered) > 100)
     for call, answer in answered.items():
         if not answer.exception():
             assert answer.result().split(b",") == calls[: calls.index(call) + 1]

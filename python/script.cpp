@@ -121,7 +121,7 @@ struct PythonScript final : train::Script, train::LaneMemory {
   std::unique_ptr<train::Arrays> arrays;  ///< where the script's gradients are summed
   const TesonScript* calls = nullptr;
   std::unique_ptr<train::ShardExchange> exchange;          ///< with several shards
-  std::unique_ptr<train::ActivationExchange> activations;  ///< with context parallelism
+  std::unique_ptr<train::ActivationExchange> activations;  ///< with a split model
   train::SavedState saved;
   Allocate allocate;
   Pieces lent;
@@ -176,15 +176,16 @@ TESON_EXPORT void teson_script_open_device(const cuda::TorchCalls* torch) {
       self.warn(nccl.error().message);
   }
   if (const train::Group& group = self.rank.group(); group.size() > 1) {
+    const int lines = self.rank.config().cluster.tensor_parallel;
     self.exchange =
-        self.or_exit([&] { return train::ShardExchange::connect(group, *self.arrays); });
+        self.or_exit([&] { return train::ShardExchange::connect(group, *self.arrays, lines); });
     if (self.exchange->stages_through_host() && group.leads()) {
       self.warn(
           "the shards exchange tensors through host memory, which is much slower than NCCL "
           "(docs/guides/gpu.md)");
     }
   }
-  if (const train::Group& group = self.rank.context_group(); group.size() > 1) {
+  if (const train::Group& group = self.rank.split_group(); group.size() > 1) {
     self.activations =
         self.or_exit([&] { return train::ActivationExchange::connect(group, *self.arrays); });
   }

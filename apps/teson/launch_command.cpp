@@ -34,7 +34,7 @@ namespace {
 
 struct LaunchArguments : SessionArguments {
   const CLI::App* parser = nullptr;  ///< What it leaves unparsed is the script and its arguments.
-  std::optional<int> replicas, shards, context_parallel, expert_parallel, lanes;
+  std::optional<int> replicas, shards, context_parallel, tensor_parallel, expert_parallel, lanes;
   bool is_module = false;
   bool check = false;
   bool accepts_changes = false;
@@ -149,7 +149,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
     return fail(ErrorKind::invalid, "--set script.*: name the script itself, and give --lanes");
   if (const auto gpus = static_cast<unsigned>(arguments.session.hosts.gpus_per_node);
       !arguments.replicas && std::has_single_bit(gpus) && asks_for_sharding(command)) {
-    const int shards = std::max(static_cast<int>(gpus) / arguments.context_parallel.value_or(1), 1);
+    const int degree = arguments.context_parallel.value_or(arguments.tensor_parallel.value_or(1));
+    const int shards = std::max(static_cast<int>(gpus) / degree, 1);
     arguments.overrides.insert(arguments.overrides.begin(),
                                fmt::format("cluster.shards={}", shards));
   }
@@ -159,6 +160,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
     arguments.overrides.push_back(fmt::format("cluster.shards={}", *arguments.shards));
   if (const auto degree = arguments.context_parallel)
     arguments.overrides.push_back(fmt::format("cluster.context_parallel={}", *degree));
+  if (const auto degree = arguments.tensor_parallel)
+    arguments.overrides.push_back(fmt::format("cluster.tensor_parallel={}", *degree));
   if (const auto degree = arguments.expert_parallel)
     arguments.overrides.push_back(fmt::format("cluster.expert_parallel={}", *degree));
   std::vector<std::string> options;
@@ -224,6 +227,11 @@ void add_launch(Commands& commands) {
       ->add_option("--context-parallel", arguments->context_parallel,
                    "Workers that split each sequence, a power of two. A replica then has this many "
                    "times --shards workers, and is sharded over all of them")
+      ->check(number_from(1, 64));
+  command
+      ->add_option("--tensor-parallel", arguments->tensor_parallel,
+                   "Workers that split each layer by the model's tp_plan, a power of two. It "
+                   "multiplies the workers as --context-parallel does, and excludes that")
       ->check(number_from(1, 64));
   command
       ->add_option(

@@ -18,6 +18,10 @@ Result<void> start_transfers(train::ShardExchange& exchange,
     if (each.kind == Kind::receive) all.direct.receive(data, each.peer);
     if (each.kind == Kind::broadcast) all.broadcasts.push_back({data, each.peer});
     if (each.kind == Kind::reduce) all.reductions.push_back({data, each.peer});
+    if (each.kind == Kind::line_broadcast) all.line_broadcasts.push_back({data, each.peer});
+    if (each.kind == Kind::line_reduce) all.line_reductions.push_back({data, each.peer});
+    if (each.kind == Kind::send_last) all.last.send(data, each.peer);
+    if (each.kind == Kind::receive_last) all.last.receive(data, each.peer);
   }
   return exchange.start(std::move(on_host), on_device);
 }

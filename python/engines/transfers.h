@@ -12,7 +12,16 @@
 
 /// One transfer of a train::ShardExchange or a train::ActivationExchange.
 struct TesonTransfer {
-  enum class Kind : std::uint8_t { send, receive, broadcast, reduce };
+  enum class Kind : std::uint8_t {
+    send,
+    receive,
+    broadcast,
+    reduce,
+    line_broadcast,
+    line_reduce,
+    send_last,
+    receive_last
+  };
 
   float* data;
   std::size_t elements;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <string>
 #include <string_view>
 
@@ -64,7 +65,10 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
                                    "cluster.audit_cost",
                                    "cluster.shards",
                                    "cluster.prefetch_mb",
+                                   "cluster.buckets",
+                                   "train.memory_budget",
                                    "cluster.context_parallel",
+                                   "cluster.tensor_parallel",
                                    "cluster.expert_parallel",
                                    "train.router_bias_rate"};
   const Config defaults = defaults_beside(config);
@@ -76,6 +80,15 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
     out.push_back({{key.name},
                    "`teson launch` does not support this key; leave it out "
                    "(docs/reference/features.md lists those that apply to a script)"});
+  }
+  const int degree = config.cluster.tensor_parallel;
+  if (degree > 1 && config.cluster.context_parallel > 1) {
+    out.push_back({{"cluster.tensor_parallel", "cluster.context_parallel"},
+                   "cannot be combined with cluster.context_parallel in a script; leave one out"});
+  }
+  if (!std::has_single_bit(static_cast<unsigned>(degree))) {
+    out.push_back(
+        {{"cluster.tensor_parallel"}, fmt::format("expected a power of two, found {}", degree)});
   }
   const std::vector<std::string>& command = config.script.command;
   if (command.size() == 1 && command.front() == "-m")

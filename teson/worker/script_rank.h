@@ -35,7 +35,10 @@ class ScriptRank {
   Result<train::SavedState> join(const Parts& parts);
   const train::Group& group() const { return process_.links->group(); }
   /// The ranks that compute the same items as this one.
-  const train::Group& context_group() const { return process_.links->mesh().context(); }
+  const train::Group& split_group() const {
+    const train::ReplicaMesh mesh = process_.links->mesh();
+    return mesh.tensor().size() > 1 ? mesh.tensor() : mesh.context();
+  }
   train::Rounds& rounds() { return *rounds_; }
   std::int64_t step() const { return replica_->state().step; }
   std::int64_t empty_steps() const { return replica_->state().empty_steps; }

@@ -165,6 +165,28 @@ def test_llama_8b_on_shards_beside_fsdp2(case):
         assert own.get("other_bytes_between_nodes", 0) < 1e6
 
 
+def test_llama_8b_trains_on_384_000_tokens_on_eight_gpus(case):
+    """At 512,000, the 35 GB of deterministic attention's backward pass find no room."""
+    command = [SCRIPTS / "llama_8b.py", "bfloat16", 384_000, "steps=2", "context=8"]
+    print(peak := peak_in(one_rank(case, "teson", 8, *command)), "GB")
+    assert 30 < peak < 80
+
+
+def test_four_workers_divide_the_activations_of_a_sequence(case):
+    def activations(*options):
+        command = [SCRIPTS / "llama_8b.py", "bfloat16", 32768, "steps=1", "activations", *options]
+        return int(re.search(r"ACTIVATIONS (\d+)", one_rank(case, "teson", 8, *command))[1])
+
+    print(ratio := activations("context=4") / activations())
+    assert 0.2 < ratio <= 0.35
+
+
+def test_llama_8b_on_64_shards_keeps_the_peak_of_fsdp2_as_its_budget(case):
+    command = [SCRIPTS / "llama_8b.py", "float32", 4096, "fsdp", "budget=7.3e9"]
+    print(peak := peak_in(one_rank(case, "teson", 64, *command)), "GB")
+    assert peak <= 7.3
+
+
 def smallest_gpu(case, trace):
     command, env = [PYTHON, SCRIPTS / "smallest_gpu.py", trace], os.environ | environment(hollow=1)
     return int(subprocess.check_output(command, env=env, cwd=case.folder, timeout=600))

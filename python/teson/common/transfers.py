@@ -9,6 +9,7 @@ import torch
 
 _WORD = 4  # The transports carry floats.
 _SEND, _RECEIVE, _BROADCAST, _REDUCE = range(4)  # TesonTransfer::Kind
+_LINE_BROADCAST, _LINE_REDUCE, _SEND_LAST, _RECEIVE_LAST = range(4, 8)
 
 
 class Transfer(ctypes.Structure):
@@ -46,6 +47,23 @@ class Transfers:
     def reduce(self, data: torch.Tensor, root: int) -> None:
         """All ranks call it with fp32 values, which it overwrites: at the root with their sum."""
         self._add(data, root, _REDUCE)
+
+    def line_broadcast(self, data: torch.Tensor, root: int) -> None:
+        """Like `broadcast`, among the ranks with the same place in their tensor-parallel groups.
+
+        It follows `send` and `receive`, so the root may pass on what it receives."""
+        self._add(data, root, _LINE_BROADCAST)
+
+    def line_reduce(self, data: torch.Tensor, root: int) -> None:
+        """Like `reduce`, among the same ranks as `line_broadcast`."""
+        self._add(data, root, _LINE_REDUCE)
+
+    def send_last(self, data: torch.Tensor, peer: int) -> None:
+        """Sends fp32 values once `line_reduce` has summed them."""
+        self._add(data, peer, _SEND_LAST)
+
+    def receive_last(self, data: torch.Tensor, peer: int) -> None:
+        self._add(data, peer, _RECEIVE_LAST)
 
     def receive_like(self, count: int, like: torch.Tensor, peer: int) -> torch.Tensor:
         """Returns where `count` elements of that dtype will be."""

@@ -81,10 +81,13 @@ class Settings:
 
     @property
     def workers_per_replica(self) -> int:
-        """The options may multiply the shards by a degree of context parallelism."""
-        given = re.findall(r"(?:^| )--context-parallel[= ](\d+)", " ".join(self.options))
-        degree = given[-1] if given else self.value_of("cluster.context_parallel")
-        return self.shards * (int(degree) if degree.isdecimal() and int(degree) else 1)
+        """The options may multiply the shards by a degree of context or tensor parallelism."""
+        workers = self.shards
+        for kind in ("context", "tensor"):
+            given = re.findall(rf"(?:^| )--{kind}-parallel[= ](\d+)", " ".join(self.options))
+            degree = given[-1] if given else self.value_of(f"cluster.{kind}_parallel")
+            workers *= int(degree) if degree.isdecimal() and int(degree) else 1
+        return workers
 
     @property
     def checkpoints(self) -> Path:

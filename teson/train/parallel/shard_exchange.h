@@ -22,12 +22,17 @@ class ShardExchange {
     Exchange direct{.name = "teson::shards"};
     std::vector<RootedArray> broadcasts;
     std::vector<RootedArray> reductions;  ///< in the memory of the Arrays
+    /// The same among the ranks of this rank's line, which has the roots.
+    std::vector<RootedArray> line_broadcasts, line_reductions;
+    Exchange last{.name = "teson::pieces"};  ///< follows all others, as `direct` precedes them
 
     bool empty() const;
   };
 
-  /// A collective of the group, which has several ranks. The arguments outlive it.
-  static Result<std::unique_ptr<ShardExchange>> connect(const Group& group, Arrays& arrays);
+  /// A collective of the group, which has several ranks. The arguments outlive it. Ranks that are
+  /// equal modulo `lines` form a line, and compute with the same piece of a matrix.
+  static Result<std::unique_ptr<ShardExchange>> connect(const Group& group, Arrays& arrays,
+                                                        int lines = 1);
 
   /// Those `on_device` follow the work that is queued now. The memory stays untouched until `wait`
   /// has returned.
@@ -40,13 +45,19 @@ class ShardExchange {
   bool stages_through_host() const { return device_ && !device_->is_asynchronous(); }
 
  private:
+  /// Its size must be the same on all ranks that reduce together.
+  struct Scratch {
+    Array memory;
+    std::size_t elements = 0;
+  };
+
   Result<void> run(Transport& transport, const Transfers& transfers);
-  void reserve_scratch(const Transfers& transfers);
+  void reserve(Scratch& scratch, const std::vector<RootedArray>& reductions) const;
 
   Arrays* arrays_ = nullptr;
   ShardMesh mesh_;
-  Array scratch_;
-  std::size_t scratch_elements_ = 0;
+  int lines_ = 1;
+  Scratch scratch_, line_scratch_;
   std::unique_ptr<Transport> sockets_, device_;
   std::unique_ptr<SideStream> stream_;
   bool is_queued_ = false;  ///< on the stream

@@ -56,8 +56,8 @@ struct Round {
 /// One computation of an item of the running round. The ranks of a replica compute theirs together.
 struct Item {
   std::size_t index = 0;
-  /// How many ranks have an item: the first ones. The others only serve their shard. With context
-  /// parallelism, neighbouring ranks have the same item, and the first one's value counts.
+  /// How many ranks have an item: the first ones. The others only serve their shard. With a split
+  /// model, neighbouring ranks have the same item, and the first one's value counts.
   int ranks = 1;
   /// In a step: this rank's shard of the sum over those ranks. Null with a LaneMemory.
   float* gradient = nullptr;

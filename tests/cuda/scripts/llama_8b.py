@@ -1,4 +1,5 @@
-"""llama_8b.py DTYPE TOKENS [fsdp] [chunked] [layers=N] [accumulation=N] [steps=N] [trace=FILE]
+"""llama_8b.py DTYPE TOKENS [fsdp] [chunked] [activations] [layers=N] [accumulation=N] [steps=N]
+[trace=FILE]
 
 Trains Llama 3 8B on hollow memory, and measures each step.
 """
@@ -45,6 +46,20 @@ class Peaks(hf.TrainerCallback):
 
 given = dict(each.split("=") for each in sys.argv[3:] if "=" in each)
 events = []
+if "activations" in sys.argv:
+
+    def measuring(step, backward=torch.Tensor.backward):
+        def training_step(*arguments, **keywords):
+            def print_and_go_on(*arguments, **keywords):
+                print("ACTIVATIONS", torch.cuda.memory_allocated() - before)
+                backward(*arguments, **keywords)
+
+            before, torch.Tensor.backward = torch.cuda.memory_allocated(), print_and_go_on
+            return step(*arguments, **keywords)
+
+        return training_step
+
+    hf.Trainer.training_step = measuring(hf.Trainer.training_step)
 if "chunked" in sys.argv:  # This gives a peer the loss that Tesón has by default.
     from teson.launch.integrations.transformers import causal_loss
 
@@ -54,6 +69,8 @@ config.num_hidden_layers = int(given.get("layers", 32))
 with torch.device("cuda"):
     model = hf.AutoModelForCausalLM.from_config(config, dtype=getattr(torch, sys.argv[1]))
 model.activation_checkpointing_enable()
+if int(sys.argv[2]) >= 1 << 17:  # Hollow positions are zeros, and would look like packed sequences.
+    hf.models.llama.modeling_llama.create_causal_mask = lambda **_: None
 options = dict(per_device_train_batch_size=1, save_strategy="no", disable_tqdm=True)
 options["fsdp"] = "fsdp" in sys.argv or None
 options["gradient_accumulation_steps"] = int(given.get("accumulation", 1))

@@ -2,6 +2,7 @@
 
 Its peers are imagined to do what it does. Tesón's native side is left out, and with it the NCCL
 calls, the sums' kernels and all buffers but one gradient. FSDP2 and DDP have a fake process group.
+Among the script's arguments, context=N and budget=BYTES stand for Tesón's options.
 """
 
 import json
@@ -13,8 +14,23 @@ import sys
 import torch
 
 side, ranks, sys.argv = sys.argv[1], int(sys.argv[2]), sys.argv[3:]
+given = dict(each.split("=") for each in sys.argv if "=" in each)
 os.environ["CUDA_VISIBLE_DEVICES"] = "0"
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "launch/scripts"))
+
+
+def imagine_group(degree):
+    from teson.launch.splitting import check, group
+
+    class Group(group.SplitGroup):
+        def teson_script_exchange_activations(self, *_):
+            pass
+
+        teson_script_wait_for_activations = expect_equal = teson_script_exchange_activations
+
+    group.current = Group(None, 0, degree, cuts_layers=False)
+    group.current._native = group.current
+    check.obstacle_of = lambda *_: ""  # Hollow weights have no values to compare.
 
 
 def as_teson():
@@ -26,6 +42,7 @@ def as_teson():
     from teson.launch.integrations.imports import adapt_libraries
     from teson.launch.runtime import process
     from teson.launch.step import gpu_memory, rounds, sharding
+    from teson.launch.step.window_budget import WindowBudget
 
     class Group(sharding.ShardGroup):
         def _exchange_requests(self, request, schedule):
@@ -60,6 +77,9 @@ def as_teson():
     class Workers(rounds.Workers):
         may_restart = True
 
+        def plan_memory(self, tensors, *_):
+            windows.before_step(tensors)
+
         def load(self, round_):
             self.sharding.barrier()
             values = [round_.compute(rounds.Item(0))] * len(round_.items)
@@ -82,6 +102,11 @@ def as_teson():
     group, workers = Group(None, 0, ranks, lambda: None), Workers()
     group._native, workers.shards, workers.lanes = group, ranks, ranks
     workers.sharding = sharding.ParameterSharding(group, None, 1)
+    windows = WindowBudget(workers, workers.sharding, float(given.get("budget", 0)) or None)
+    workers.split_degree = int(given.get("context", 1))
+    workers.lanes //= workers.split_degree
+    if workers.split_degree > 1:
+        imagine_group(workers.split_degree)
     process.current, current.Quorum = FileProcess(), lambda _: workers
     process.current.shards = process.current.settings["cluster.shards"] = ranks
     adapt_gpu_libraries()

@@ -29,11 +29,10 @@ STATE = pathlib.Path("state")
 class FileProcess:
     replayed_step, is_first_worker, started = None, True, 0
     is_following = False
-    shards = 1
+    shards = split_degree = 1
 
     def __init__(self):
         self.settings = {"run_dir": "run", "script.command": sys.argv, "cluster.shards": 1}
-        self.settings["cluster.context_parallel"] = 1
         self.pid, self.leader_listeners, self.end_listeners = os.getpid(), [], set()
         self.output = mock.MagicMock()
         results.current = results.Results("run", others_train=STATE.exists())

@@ -1,6 +1,7 @@
-"""Trains small models of transformers in a hand-written loop, for context parallelism.
+"""Trains small models of transformers in a hand-written loop, for the splits of `teson launch`.
 
-Arguments: an output file, and the names of cases. The file gets each case's values and weights.
+Arguments: an output file, and the names of cases, or "model+loss" of two cases.
+The file gets each case's values and weights.
 """
 
 import os
@@ -11,6 +12,7 @@ import transformers
 from torch.nn import functional
 
 import teson
+from teson.launch.step import sharding
 
 job = teson.join()
 STEPS = int(os.environ.get("STEPS", "2"))
@@ -20,6 +22,10 @@ EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 
 BACKEND = os.environ.get("BACKEND")
 ONE_LENGTH = "ONE_LENGTH" in os.environ
 CASES = {}
+
+
+if "SLICED" in os.environ:  # Every worker owns some rows of each matrix, as in a large job.
+    sharding._slices_of = lambda each, _, shards: shards if each.numel() % 256 == 0 else 1
 
 
 def build(kind="llama", **settings):
@@ -47,6 +53,29 @@ def with_lora():
 
     config = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False)
     return peft.get_peft_model(checkpointed(build()), config)
+
+
+def loaded():
+    settings = {}
+    if size := os.environ.get("TP_SIZE"):
+        from transformers.distributed import DistributedConfig
+
+        settings["distributed_config"] = DistributedConfig(tp_size=int(size))
+    return transformers.AutoModelForCausalLM.from_pretrained("model", **settings).train()
+
+
+def with_noise(model):
+    for parameter in model.parameters():
+        torch.nn.init.normal_(parameter, std=0.2)
+    return model
+
+
+def with_wrong_plan():
+    """This MLP mixes its features between its two layers."""
+    model = build()
+    for layer in model.model.layers:
+        layer.mlp.act_fn = torch.nn.Softmax(-1)
+    return model
 
 
 def with_hook(register):
@@ -79,7 +108,12 @@ MODELS = {
     "experts": lambda: build("qwen3_moe", output_router_logits=True, **EXPERTS),
     "lora": with_lora,
     "dropout": lambda: checkpointed(build(attention_dropout=0.3)),
+    "biases": lambda: with_noise(build(attention_bias=True, mlp_bias=True)),
+    "loaded": loaded,
+    "deep": lambda: build(num_hidden_layers=4),
     # The following models are refused.
+    "fused": lambda: build("phi3", pad_token_id=0),
+    "wrong_plan": with_wrong_plan,
     "one_head": lambda: build(num_key_value_heads=1),
     "convolution": lambda: build("lfm2", full_attn_idxs=[0]),
     "looping_experts": lambda: build("qwen3_moe", experts_implementation="eager", **EXPERTS),
@@ -125,6 +159,13 @@ def own_loss(model, ids):
 
 
 @case()
+def some_whole(model, ids):
+    """Only one microbatch of a step uses all of a matrix that the others split."""
+    weight = model.model.layers[1].mlp.down_proj.weight
+    return standard(model, ids) + (weight.square().sum() if ids.size(1) == 12 else 0)
+
+
+@case()
 def block_hook(model, ids):
     with model.model.layers[0].register_forward_hook(lambda _, __, output: output.flip(1)):
         return standard(model, ids)
@@ -165,13 +206,39 @@ def other_data(model, ids):
     return standard(model, (ids + noise) % 67)
 
 
+def count_traffic():
+    """Logs the bytes of activations that this worker sends, its negotiations and its windows."""
+    from teson.launch.splitting.group import SplitGroup
+    from teson.launch.tensor.shard_group import ShardGroup
+
+    all_to_all, negotiate = SplitGroup.all_to_all, ShardGroup._exchange_requests
+
+    def send(ranks, pairs):
+        pairs = list(pairs)
+        sent = (x for sources, _ in pairs for peer, x in enumerate(sources) if peer != ranks.rank)
+        os.write(1, f"SENT {sum(each.nbytes for each in sent)}\n".encode())
+        all_to_all(ranks, pairs)
+
+    def ask(*arguments):
+        os.write(1, b"NEGOTIATION\n")
+        return negotiate(*arguments)
+
+    def gather(group, parts):
+        os.write(1, f"WINDOW {len(parts)}\n".encode())
+        return request(group, parts)
+
+    request = ShardGroup.request
+    SplitGroup.all_to_all, ShardGroup._exchange_requests, ShardGroup.request = send, ask, gather
+
+
 def count_exchanges(graph, examples):
     print("compiled exchanges:", graph.print_readable(print_output=False).count("teson.exchange"))
     return torch._dynamo.lookup_backend(BACKEND)(graph, examples)
 
 
 def train(name):
-    make, loss_of = CASES[name]
+    model_name, _, loss_name = name.partition("+")
+    make, loss_of = CASES[model_name][0], CASES[loss_name or model_name][1]
     model = job.shard(make().to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     values = []
@@ -184,7 +251,7 @@ def train(name):
             loss = loss_of(forward, ids.to(job.device))
         except teson.launch.Refusal as refusal:  # One job then shows all refusals.
             return str(refusal)
-        print(f"microbatch of {ids.size(1)} in {name}")
+        print(f"microbatch of {ids.size(1)} in {name}", flush=True)
         loss.backward()
         return loss.item()
 
@@ -211,5 +278,7 @@ def train(name):
     return values, evaluated, {name: each.cpu() for name, each in model.state_dict().items()}
 
 
+if "COUNTS" in os.environ:
+    count_traffic()
 results = {name: train(name) for name in sys.argv[2:]}
 job.once(lambda: torch.save(results, sys.argv[1]))

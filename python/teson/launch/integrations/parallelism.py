@@ -1,6 +1,6 @@
-"""Takes a script's ParallelismConfig away, since `--shards` and `--context-parallel` do its work.
+"""Takes a script's ParallelismConfig and DistributedConfig away, since options do their work.
 
-Accelerate would otherwise look for a process group, and shard each batch a second time.
+Accelerate and transformers would otherwise look for a process group.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 import os
 from typing import Any
 
-from teson.launch import Refusal
+from teson.launch import Refusal, Unsupported
 from teson.launch.runtime import process
 
 
@@ -26,17 +26,32 @@ def translate_parallelism_config(config: Any) -> None:
         _translate("ParallelismConfig", **{name: x for name, x in sizes.items() if x > 1})
 
 
+def translate_distributed_config(keywords: dict[str, Any]) -> None:
+    """Removes the keywords by which `from_pretrained` would distribute a model."""
+    config = keywords.pop("distributed_config", None)
+    plan = keywords.pop("tp_plan", None)
+    size = keywords.pop("tp_size", None) or getattr(config, "tp_size", None) or 1
+    if (getattr(config, "pp_size", None) or 1) > 1:
+        raise Unsupported("`teson launch` has no pipeline parallelism; remove the script's pp_size")
+    if config or plan or size > 1:
+        _translate("DistributedConfig", **{"tp_size": size} if size > 1 else {})
+
+
 @functools.cache
 def _translate(name: str, **sizes: int) -> None:
     settings = process.worker().settings
-    degree = settings["cluster.context_parallel"]
+    degree = process.worker().split_degree
     given = ", ".join(f"{key}={size}" for key, size in sizes.items()) or "..."
     wanted = math.prod(sizes.values())
     if degree == 1 < wanted:
+        option = "--tensor-parallel" if sizes.keys() == {"tp_size"} else "--context-parallel"
         # A worker for each of the script's ranks might also give the run another global batch.
         raise Refusal(
             f"the script's {name}({given}) lets {wanted} workers compute each microbatch; give "
-            f"--context-parallel {wanted}, which takes its place"
+            f"{option} {wanted}, which takes its place"
         )
-    options = f"--shards {settings['cluster.shards']} --context-parallel {degree}"
+    kind = "tensor" if settings["cluster.tensor_parallel"] > 1 else "context"
+    options = f"--shards {settings['cluster.shards']}"
+    if degree > 1:
+        options += f" --{kind}-parallel {degree}"
     print(f"teson: {options} takes the place of the script's {name}({given})")

@@ -53,7 +53,7 @@ def adapt(seed: int, is_sharded: bool) -> None:
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
-    if process.current and process.current.settings["cluster.context_parallel"] > 1:
+    if process.current and process.current.split_degree > 1:
         # The tokens are split between the blocks, so each block is a graph of its own.
         SPLIT_TORCH.wrap("torch:compile")(
             lambda compile_, *others, **keywords: compile_(

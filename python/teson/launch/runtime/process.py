@@ -76,9 +76,15 @@ class Process:
         self.output.move_on(0, 0, leads=self.is_first_worker)
 
     @property
+    def split_degree(self) -> int:
+        """The number of workers that compute each microbatch together."""
+        context = self.settings["cluster.context_parallel"]
+        return int(context * self.settings["cluster.tensor_parallel"])
+
+    @property
     def shards(self) -> int:
         """The number of workers in a replica, over which it is sharded."""
-        return int(self.settings["cluster.shards"] * self.settings["cluster.context_parallel"])
+        return int(self.settings["cluster.shards"] * self.split_degree)
 
     @property
     def count(self) -> int:

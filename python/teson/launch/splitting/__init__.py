@@ -1,4 +1,4 @@
-"""Context parallelism: a *group* of ranks runs the same item, and splits its tokens in the model.
+"""Context and tensor parallelism: a *group* of ranks runs one item, and splits it in the model.
 
-docs/internals/launch.md#context-parallelism explains how the parts fit together.
+docs/internals/launch.md#context-and-tensor-parallelism explains how the parts fit together.
 """

@@ -55,7 +55,7 @@ def _attend(
     sequence = keywords.pop(KEYWORD, None)
     if sequence is None:
         return attention(module, query, key, value, *others, **keywords)
-    if key.size(1) % group.current.size:
+    if not group.current.cuts_layers and key.size(1) % group.current.size:
         heads = key.size(1)
         raise Refusal(
             f"--context-parallel {group.current.size} does not divide the model's {heads} "
@@ -63,6 +63,8 @@ def _attend(
         )
     if sequence.stand_in:
         return sequence.stand_in(query, key, value), None
+    if group.current.cuts_layers:  # The inputs are some heads of all tokens already.
+        return attention(module, query, key, value, *others, **keywords)
     if keywords.get("position_ids") is not None:
         keywords["position_ids"] = sequence.positions
     if torch.is_autocast_enabled(value.device.type):  # Attention would cast them after the trip.

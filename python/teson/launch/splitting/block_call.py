@@ -56,7 +56,9 @@ class BlockCall:
 
     def split(self, stand_in: Original | None = None) -> tuple[Tensor, dict[str, Any]]:
         """Returns the hidden states and the other arguments for this rank's tokens."""
-        arguments = self.map_tokens(_own_part)
+        arguments = (
+            dict(self.arguments) if group.current.cuts_layers else self.map_tokens(_own_part)
+        )
         positions = self.arguments.get("position_ids")
         length = self.hidden.size(TOKENS)
         arguments[attention.KEYWORD] = attention.Sequence(length, positions, stand_in)

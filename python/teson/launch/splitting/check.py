@@ -39,11 +39,11 @@ def obstacle_of(call: BlockCall, forward: Original) -> str | None:
     All ranks of the group must call it. It leaves no trace in the script's state."""
     with _without_traces(call.block):
         sample = _sample_of(call)
-        with _evaluating(call.block):
-            expected = _first(sample.run(forward, sample.hidden.clone(), sample.arguments))
-        if not expected.isfinite().all():
-            return None
         try:
+            with _evaluating(call.block):
+                expected = _first(sample.run(forward, sample.hidden.clone(), sample.arguments))
+            if not expected.isfinite().all():
+                return None
             return _mixing(sample, forward) or _difference(sample, forward, expected)
         except (Refusal, torch.OutOfMemoryError):
             raise

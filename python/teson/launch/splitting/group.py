@@ -21,7 +21,10 @@ class SplitGroup:
 
     A transfer needs no negotiation, and does not wait for the weights that are being prefetched."""
 
-    def __init__(self, native: ctypes.CDLL, rank: int, size: int) -> None:
+    def __init__(self, native: ctypes.CDLL, rank: int, size: int, cuts_layers: bool) -> None:
+        """`cuts_layers` means tensor parallelism."""
+        self.cuts_layers = cuts_layers
+        self.option = "--tensor-parallel" if cuts_layers else "--context-parallel"  # for messages
         self.rank = rank
         self.size = size
         self.item: object = None  # a token of the running item, or None between items
@@ -73,7 +76,7 @@ class SplitGroup:
         if not (self.all_gather(own, self.size) == own).all():
             raise Refusal(
                 f"the workers that split a microbatch have different {subject}. With "
-                "--context-parallel, each of them loads and runs the microbatch, so it must not "
+                f"{self.option}, each of them loads and runs the microbatch, so it must not "
                 "depend on the time, the process, or a random generator without a seed"
             )
 
@@ -87,4 +90,4 @@ def _can_travel(tensor: Tensor) -> bool:
     return tensor.is_contiguous() and tensor.data_ptr() % _WORD == 0 == tensor.nbytes % _WORD
 
 
-current: SplitGroup  # It exists only with context parallelism.
+current: SplitGroup  # It exists only if the run splits its items.

@@ -27,7 +27,7 @@ def run_split(function: Callable[[], T], roots: Iterable[torch.nn.Module], train
         with _splitting(roots) as has_model:
             if trains and not has_model:
                 raise Refusal(
-                    "--context-parallel splits the blocks of a model of transformers, but the "
+                    f"{group.current.option} splits the blocks of a model of transformers, but the "
                     "script trains none. Use --shards instead"
                 )
             value = function()

@@ -29,7 +29,7 @@ from teson.launch.runtime.notices import Cost
 from teson.launch.state.values import leaves_of
 from teson.launch.tensor.sharded_compile import never_compile
 
-from . import attention, check, group, loss
+from . import attention, check, group, loss, tensor_plan
 from .block_call import BlockCall, own_random_numbers
 from .fused_head import splitting_fused_head
 from .split_tensor import TOKENS, gathered, is_split, joined, own_tokens
@@ -49,6 +49,12 @@ class _Item:
     may_drop_cache: bool = False
     dropped_cache: Cache | None = None
     shape: tuple[int, ...] = ()  # the batch and the length, once a block has been split
+    # The rest is for tensor parallelism. The list has the sequence of the running block, once its
+    # attention has been told that. An entry None means that the block is not split.
+    sequence: list[attention.Sequence | None] = dataclasses.field(default_factory=lambda: [None])
+    sublayer: tensor_plan.Sublayer | None = None  # the one that is running split
+    sublayers: dict[nn.Module, tensor_plan.Sublayer] = dataclasses.field(default_factory=dict)
+    refusals: dict[nn.Module, str] = dataclasses.field(default_factory=dict)  # by block
 
 
 _item = _Item()
@@ -83,7 +89,8 @@ def splitting(roots: Iterable[nn.Module]) -> Iterator[bool]:
     attention.adapt()
     _item = _Item()
     with ExitStack() as patches:
-        patches.callback(_item.forwards.clear)
+        for table in (_item.forwards, _item.sublayers, _item.refusals):
+            patches.callback(table.clear)
         for model in dict.fromkeys(x for root in roots for x in _outermost(root, PreTrainedModel)):
             if stacks := list(_stacks_in(model, model)):
                 trunk, blocks = max(stacks, key=_size_of) if len(stacks) > 1 else stacks[0]
@@ -104,6 +111,16 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module], patches: ExitS
     replace(trunk, _run_trunk)
     for block in blocks:
         replace(block, _run_block)
+    sublayers = []
+    try:
+        sublayers = tensor_plan.sublayers_of(model, blocks) if group.current.cuts_layers else []
+    except Refusal as refusal:  # The item may only generate with this model, or not call it.
+        _item.refusals.update(dict.fromkeys(blocks, str(refusal)))
+    for sublayer in sublayers:
+        _item.sublayers[sublayer.module] = sublayer
+        replace(sublayer.module, _run_sublayer)
+        for module in (*sublayer.linears, *sublayer.outputs):
+            replace(module, _run_planned)
     # The check of the blocks shows that their layers, such as a norm, work token by token.
     inner = {each for block in blocks for each in block.modules()}
     kinds = {nn.Linear, *(type(each) for each in inner if each._parameters and not each._modules)}
@@ -170,7 +187,7 @@ def _leave_trunk(trunk: nn.Module, output: Any) -> None:
         if name != "router_logits":
             raise Refusal(
                 f"{type(trunk).__name__} returns `{name}` from within its blocks, of which each "
-                "worker has only a part under --context-parallel; do not ask for that output"
+                f"worker has only a part under {group.current.option}; do not ask for that output"
             )
         by_layer = (joined(each.reshape(batch, -1, each.size(-1)), length) for each in value)
         output[name] = tuple(
@@ -186,7 +203,7 @@ class _DroppedCache:
         if name != "layers" and (name.startswith("__") or not hasattr(Cache, name)):
             raise AttributeError(name)
         raise Refusal(
-            f"{script_location()} uses a model's key/value cache, which --context-parallel has not "
+            f"{script_location()} uses a model's key/value cache, which a split pass has not "
             "filled. Pass use_cache=True to the call that makes the cache, which is then not split"
         )
 
@@ -195,6 +212,10 @@ class _DroppedCache:
 def _run_block(block: nn.Module, *arguments: Any, **keywords: Any) -> Any:
     forward = _item.forwards[block]
     with ExitStack() as stack:
+        if group.current.cuts_layers and block not in _item.refusals:
+            keywords[attention.KEYWORD] = None
+            _item.sequence.clear()
+            stack.callback(setattr, _item, "sequence", [None])
         prepared = _prepare(block, arguments, keywords, stack)
         if prepared is None:
             return forward(*arguments, **keywords)
@@ -217,6 +238,8 @@ def _prepare(
                 return None
             _item.dropped_cache = cache
             call.arguments[name] = None
+    if block in _item.refusals:
+        raise Refusal(_item.refusals[block])
     modules = list(block.modules())
     obstacle = _hook_in(modules) or _trained_input(call)
     state = block.training, *map(type, modules)
@@ -227,7 +250,7 @@ def _prepare(
         obstacle = found
     if obstacle:
         raise Refusal(
-            f"--context-parallel cannot split the tokens of {type(block).__name__}, since "
+            f"{group.current.option} cannot split {type(block).__name__}, since "
             f"{obstacle}. Use --shards instead ({_GUIDE})"
         )
     _checked[block].add(state)
@@ -242,7 +265,7 @@ def _warn_of_cache() -> None:
     if torch.is_grad_enabled():
         text = "a training pass asks for a key/value cache, so its tokens are not split"
         warn = functools.partial(process.worker().warn, Cost(f"{text}; pass use_cache=False"))
-        notes.agree("a cache under context parallelism", warn)
+        notes.agree("a cache in a split model", warn)
 
 
 def _hook_in(modules: list[nn.Module]) -> str:
@@ -261,11 +284,42 @@ def _hook_in(modules: list[nn.Module]) -> str:
 
 def _trained_input(call: BlockCall) -> str:
     """Names an input whose gradient would differ between the ranks."""
-    rest = call.map_tokens(lambda tensor, _: tensor.detach())
+    rest = call.arguments
+    if not group.current.cuts_layers:
+        rest = call.map_tokens(lambda tensor, _: tensor.detach())
     for name, value in rest.items():
         if any(isinstance(each, Tensor) and each.requires_grad for each in leaves_of(value)):
             return f"its input `{name}` needs a gradient"
     return ""
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _run_sublayer(module: nn.Module, *arguments: Any, **keywords: Any) -> Any:
+    """An MLP gets no keywords, so it follows the attention before it, also in a recomputation."""
+    forward = _item.forwards[module]
+    if attention.KEYWORD in keywords:
+        _item.sequence = [keywords[attention.KEYWORD]]
+    if not _item.sequence:
+        raise tensor_plan.unusable("it does not cut attention by columns and then by rows")
+    if (sequence := _item.sequence[0]) is None:
+        return forward(*arguments, **keywords)
+    call = BlockCall(module, arguments, keywords)
+    hidden = tensor_plan.all_tokens(call.hidden, sequence.length)
+    _item.sublayer = _item.sublayers[module]
+    try:
+        return call.run(forward, hidden, call.arguments)
+    finally:
+        _item.sublayer = None
+
+
+def _run_planned(module: nn.Module, values: Tensor, *others: Any, **keywords: Any) -> Any:
+    sublayer = _item.sublayer
+    if sublayer and module in sublayer.linears:
+        output = tensor_plan.run_linear(module, values, sublayer.linears[module])
+    else:
+        output = _item.forwards[module](values, *others, **keywords)
+    is_term = sublayer and module in sublayer.outputs
+    return tensor_plan.summed_own_tokens(output) if is_term else output
 
 
 @_eager
@@ -297,7 +351,7 @@ def _refuse_partial_gradients(run: Original, *arguments: Any, **keywords: Any) -
     if not keywords["accumulate_grad"] and _item.parameters & set(map(id, arguments[4])):
         raise Refusal(
             f"{script_location()} asks torch.autograd.grad for a parameter's gradient, of which "
-            "each worker has only a part under --context-parallel. Use backward(), or --shards"
+            f"each worker has only a part under {group.current.option}. Use backward(), or --shards"
         )
     return run(*arguments, **keywords)
 

@@ -30,8 +30,13 @@ class _Values:
     def __init__(self, own: Tensor, length: int) -> None:
         self.tensor = own
         self.length = length
+        self.dtype = own.dtype  # A wider dtype takes effect only when the values are needed.
         self.is_whole = False  # Once gathered, the values may be changed in place.
         self._item = group.current.item
+
+    def own(self) -> Tensor:
+        self.tensor = self.tensor.to(self.dtype)
+        return self.tensor
 
     def whole(self) -> Tensor:
         if self.is_whole:
@@ -39,11 +44,11 @@ class _Values:
         if self._item is not group.current.item:
             raise Refusal(
                 f"{script_location()} reads a model's output after its microbatch has ended, but "
-                "with --context-parallel each worker has only some of its tokens. Keep its "
+                f"with {group.current.option} each worker has only some of its tokens. Keep its "
                 "detach(), or return it from the microbatch"
             )
         with torch.inference_mode(self.tensor.is_inference()):
-            self.tensor = group.current.all_gather(self.tensor, self.length)
+            self.tensor = group.current.all_gather(self.tensor, self.length).to(self.dtype)
         self.is_whole = True
         return self.tensor
 
@@ -81,7 +86,7 @@ class SplitTensor(Tensor):
         own = parts.tensor
         shape = len(own), parts.length, *own.shape[2:]
         tensor: SplitTensor = Tensor._make_wrapper_subclass(
-            SplitTensor, shape, dtype=own.dtype, device=own.device
+            SplitTensor, shape, dtype=parts.dtype, device=own.device
         )
         tensor.parts = parts
         return tensor
@@ -95,10 +100,17 @@ class SplitTensor(Tensor):
         first = next(each for each in tensors if type(each) is cls)
         is_split = _is_elementwise(func, kwargs) and all(_fits(x, first) for x in tensors)
 
+        widens = func is _aten._to_copy.default and kwargs.get("dtype") == torch.float32
+        if is_split and widens and first.itemsize == 2:
+            # Accelerate widens all outputs, although a Trainer reads only the loss.
+            widened = _Values(first.parts.own(), first.parts.length)
+            widened.dtype = torch.float32
+            return cls.over(widened)
+
         def unwrapped(leaf: object) -> object:
             if not isinstance(leaf, cls):
                 return leaf
-            return leaf.parts.tensor if is_split else leaf.parts.whole()
+            return leaf.parts.own() if is_split else leaf.parts.whole()
 
         result = func(*map_leaves(unwrapped, args), **map_leaves(unwrapped, kwargs))
         return cls.over(_Values(result, first.parts.length)) if is_split else result
@@ -135,7 +147,7 @@ class _Cut(torch.autograd.Function):
         context.is_split = isinstance(tensor, SplitTensor)
         if isinstance(tensor, SplitTensor):
             if not tensor.parts.is_whole:
-                return tensor.parts.tensor.detach()
+                return tensor.parts.own().detach()
             tensor = tensor.parts.tensor
         # A view would keep all tokens alive until the backward pass.
         own = group.current.own_part(tensor, TOKENS)

@@ -23,7 +23,7 @@ _MAP_NORESERVE = 0x4000
 # The next three constants are fractions of a GPU's memory.
 LARGE_GRADIENT_SHARE = 1 / 8
 USABLE_SHARE = 0.9  # The rest is for fragmentation.
-_STATE_SHARE_MAX = 0.6  # The rest is for activations.
+STATE_SHARE_MAX = 0.6  # The rest is for activations.
 # `give_back` needs torch 2.13. With an older torch, `.grad` has to be a copy of the sum.
 CAN_BORROW = TORCH_SWAPPING.is_met()
 # This dict maps each borrowed storage to the summed gradient, and so keeps the sum alive.
@@ -77,15 +77,20 @@ def check_host(tensors: Iterable[torch.Tensor], shards: int, usable: int) -> Non
         )
 
 
+def state_bytes(tensors: Iterable[torch.Tensor]) -> int:
+    """Returns the size of a replica's weights, gradients and optimizer state, as for AdamW."""
+    return sum(3 * x.nbytes + 4 * x.numel() if x.requires_grad else x.nbytes for x in tensors)
+
+
 def advice(tensors: Iterable[torch.Tensor], device: torch.device, shards: int) -> str:
     """Returns advice for the user on a lack of GPU memory."""
-    sizes = [(each.nbytes, each.numel() * each.requires_grad) for each in tensors]
+    total = state_bytes(tensors)
 
     def state(count: int) -> float:
-        return sum(3 * size + 4 * n if n else size for size, n in sizes) / count
+        return total / count
 
     enough = shards
-    while state(enough) > _STATE_SHARE_MAX * capacity(device):
+    while state(enough) > STATE_SHARE_MAX * capacity(device):
         enough *= 2
     found = (
         f"Weights, gradients and optimizer state (as for AdamW) take {state(shards) / 1e9:.1f}"

@@ -46,6 +46,7 @@ from teson.launch.tensor.torch_calls import TorchCalls
 from . import gpu_memory
 from .rounds import Claims, Item, LaneBuffer, Round, RoundKind, Script, T, Version, Workers
 from .sharding import ParameterSharding
+from .window_budget import WindowBudget
 from .witness import Witness
 
 _APPENDS_NAMED = 8
@@ -74,7 +75,7 @@ class Quorum(Workers):
         config = process.settings
         self.replicas = config["cluster.replicas"]
         self.shards = process.shards
-        self.context_parallel = config["cluster.context_parallel"]
+        self.split_degree = process.split_degree
         self.lanes = config["script.lanes"]
         self.lanes_max = config["batch.lanes"]
         self.expert_parallel = config["cluster.expert_parallel"]
@@ -84,12 +85,19 @@ class Quorum(Workers):
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
             self.sharding = ParameterSharding(
-                group, config["cluster.prefetch_mb"], self.expert_parallel or 1
+                group,
+                config["cluster.prefetch_mb"],
+                self.expert_parallel or 1,
+                config["cluster.buckets"],
             )
+            self._windows = WindowBudget(self, self.sharding, config["train.memory_budget"])
             map_large_blocks()
-        if self.context_parallel > 1:
-            rank = process.shard % self.context_parallel
-            split_group.current = split_group.SplitGroup(self._library, rank, self.context_parallel)
+        if self.split_degree > 1:
+            rank = process.shard % self.split_degree
+            cuts_layers = config["cluster.tensor_parallel"] > 1
+            split_group.current = split_group.SplitGroup(
+                self._library, rank, self.split_degree, cuts_layers
+            )
         self.step = self._rounds = 0
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
         self._lent: list[torch.Tensor] = []  # the tensors that are lent to the checkpoint writer
@@ -117,6 +125,10 @@ class Quorum(Workers):
     def plan_memory(self, tensors: Collection[torch.Tensor], items: int, elements: int) -> None:
         waves = -(-min(items, self.lanes_max) // self.items_at_once)
         self._memory.begin_step(elements, waves)
+        if self.sharding:
+            self._windows.before_step(tensors)
+            problem = "in cluster.buckets matches no module with parameters; correct or remove it"
+            self.warn_once(self.sharding.unmatched_buckets, Cost(problem))
         if self._is_gpu and not self._process.memory_advice:
             advice = gpu_memory.advice(tensors, self.device, self.shards)
             self._process.memory_advice = advice
@@ -136,8 +148,8 @@ class Quorum(Workers):
         if self.device.type == "cuda":
             arithmetic += f", {torch.cuda.get_device_name(self.device)}"
         arithmetic += f", {torch.get_num_threads()} threads"
-        if self.context_parallel > 1:
-            arithmetic += f", context parallelism {self.context_parallel}"
+        if self.split_degree > 1:
+            arithmetic += f", {split_group.current.option} {self.split_degree}"
         if not is_deterministic():
             arithmetic += ", nondeterministic kernels"
             show(Accepted("--no-deterministic: audits and repeatable bits are off"))
@@ -442,7 +454,7 @@ class Quorum(Workers):
         if self.call:
             self.call.is_in_audit = given.is_audit
         # Of the workers that split a microbatch, only the first prints and logs.
-        is_copy = self._process.shard % self.context_parallel > 0
+        is_copy = self._process.shard % self.split_degree > 0
         if is_copy:
             self._logs.flush(is_repeating=True)
         logs = without_logs(()) if is_copy else nullcontext()

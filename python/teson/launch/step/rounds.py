@@ -168,7 +168,7 @@ class Workers:
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
         self.replicas = self.shards = self.lanes = 1  # `shards` counts all workers of a replica.
-        self.context_parallel = 1  # the number of workers that compute each microbatch together
+        self.split_degree = 1  # the number of workers that compute each microbatch together
         self.lanes_max = LANES_DEFAULT
         self.expert_parallel: int | None = None
         self.router_bias_rate = 0.0
@@ -185,7 +185,7 @@ class Workers:
     @property
     def items_at_once(self) -> int:
         """The number of microbatches that keep all workers busy."""
-        return self.count // self.context_parallel
+        return self.count // self.split_degree
 
     def join(self, script: Script) -> ValueReader | None:
         """Joins the other workers. Returns the state to resume from, or None to start afresh."""

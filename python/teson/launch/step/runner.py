@@ -203,7 +203,7 @@ class StepRunner:
         return values
 
     def _run_item(self, kind: RoundKind, function: Callable[[int], T], index: int) -> T:
-        if self.workers.context_parallel == 1 or kind == RoundKind.once:
+        if self.workers.split_degree == 1 or kind == RoundKind.once:
             return function(index)
         models = self.registry.of_type(torch.nn.Module).values()
         return run_split(partial(function, index), models, trains=kind == RoundKind.accumulate)
@@ -399,7 +399,7 @@ class StepRunner:
     def check_microbatches(self, count: int, found: str) -> None:
         """Raises Refusal, ending with `found`, if `count` microbatches leave a replica idle."""
         wanted = self.workers.items_at_once
-        who = "workers" if self.workers.context_parallel == 1 else "context-parallel groups"
+        who = "workers" if self.workers.split_degree == 1 else "groups of workers"
         problem = f"{wanted} {who} need as many microbatches in a step, but {found}"
         if count <= wanted - wanted // self.workers.replicas:
             raise Refusal(problem)

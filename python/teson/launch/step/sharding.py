@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import functools
 import gc
 import weakref
@@ -47,8 +48,13 @@ _IMBALANCE_MAX = 1.25
 class ParameterSharding:
     """Assigns parameters to their owners, and runs waves of items on them."""
 
-    def __init__(self, group: ShardGroup, window_mb: float | None, degree: int) -> None:
-        """`degree` is the degree of expert parallelism."""
+    def __init__(
+        self, group: ShardGroup, window_mb: float | None, degree: int, buckets: Sequence[str] = ()
+    ) -> None:
+        """`degree` is that of expert parallelism, and `buckets` are patterns of module names."""
+        self._buckets = buckets
+        self.unmatched_buckets = list(buckets)
+        self.steps = 0  # the rounds with gradients in which this worker has computed
         self.group = group
         self.dispatcher = ShardedDispatcher(group, degree)
         self._model_elements = 0  # the elements of the largest module that has been placed
@@ -75,6 +81,7 @@ class ParameterSharding:
             module._flat_weight_refs = []  # A tensor with weak references cannot be swapped.
         aliases = list(_aliases_in(root))
         self.place(dict(root.named_parameters()), layers)
+        self._assign_buckets(root)
         for attributes, name, parameter in aliases:
             attributes[name] = parameter.data
         for module in recurrent:
@@ -82,6 +89,25 @@ class ParameterSharding:
             module._flat_weight_refs = [None if w is None else weakref.ref(w) for w in weights]
         for owner, name in power_iteration_vectors(root.modules()):  # Items write to them.
             setattr(owner, name, full_tensor(getattr(owner, name)).clone())
+
+    def _assign_buckets(self, root: torch.nn.Module) -> None:
+        """Gives each named module a window of its own. Of nested ones, the outermost counts."""
+        for name, module in reversed(list(root.named_modules()) if self._buckets else []):
+            matching = [each for each in self._buckets if fnmatch.fnmatchcase(name, each)]
+            parameters = module.parameters() if matching else ()
+            if storages := [each.backing for each in parameters if type(each) is ShardedTensor]:
+                self.unmatched_buckets = [x for x in self.unmatched_buckets if x not in matching]
+                for storage in storages:
+                    storage.bucket = storages[0].number
+
+    @property
+    def usual_window(self) -> int:
+        return self._prefetcher.usual_window(self._model_elements)
+
+    def limit_windows(self, elements: int) -> None:
+        """All workers of the replica must call it between the same rounds."""
+        self._prefetcher.limit = elements
+        self._schedule_for.cache_clear()
 
     def place(
         self, parameters: dict[str, torch.Tensor], layers: Sequence[torch.nn.Module] = ()
@@ -216,6 +242,7 @@ class ParameterSharding:
         self._may_repeat_items &= is_unchanged()
         schedule = None
         if gradients:
+            self.steps += self._is_first_wave and not item.is_audit
             # A round's later waves find weights that are still gathered.
             schedule = self._schedule_for((self._is_first_wave, item.ranks, *gradients.layout()))
             # A wave cannot be repeated once its gradients have gone to other replicas.

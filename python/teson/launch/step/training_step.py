@@ -132,7 +132,7 @@ class TrainingStep:
             sharding.place({name: each for each, name in trainable.items()})
         sharding.check_sources(self._index.names)
         overlaps = may_overlap is not False
-        degree = self._workers.context_parallel
+        degree = self._workers.split_degree
         return ShardedGradients(
             trainable, overlaps, device, sharding.group, sharding.dispatcher, degree
         )
@@ -167,12 +167,12 @@ class TrainingStep:
             count, lanes = len(self._items), self._workers.lanes_max
             total, results = sum_in_order(count, lanes, compute, self._allocate, park)
         # Each shard has added the same gradient. Their number is a power of two, so this is exact.
-        self._ordered = total.div_(shards // self._workers.context_parallel), results
+        self._ordered = total.div_(shards // self._workers.split_degree), results
 
     def _pass_on(self, item: Item, total: torch.Tensor, results: list[bytes]) -> bytes:
         """The first wave brings the whole sum to the round, and the other waves add zeros."""
         assert item.gradient is not None
-        if item.number < self._workers.shards // self._workers.context_parallel:
+        if item.number < self._workers.shards // self._workers.split_degree:
             item.gradient.flat.copy_(total)
         elif item.is_first:
             item.gradient.flat.zero_()
@@ -230,14 +230,14 @@ class TrainingStep:
                         value = self._function(item.number)
                 rows = self._sparse.indices()
                 if self._is_explained:
-                    is_whole = self._workers.context_parallel == 1
+                    is_whole = self._workers.split_degree == 1
                     trainable = self._registry.trainable() if is_whole else None
                     findings.of_item(item.number, len(self._items), _loss([value]), trainable)
         self._earlier.end_microbatch(item, changes, unused)
         if self.gradients.changed_late:
             changes[_LATE] = self.gradients.changed_late
         totals = routed.totals() if self._experts.layers else None
-        if totals is not None and self._workers.context_parallel > 1:
+        if totals is not None and self._workers.split_degree > 1:
             totals[2:] = split_group.current.sum(totals[2:])  # the tokens of each expert
         result = value, changes | effects, unused, totals, rows
         return ValueWriter(result, f"the value of {self._call}").to_bytes()

@@ -24,6 +24,7 @@ from torch.utils import checkpoint
 from teson.launch.compat import TORCH
 
 from .layouts import Geometry
+from .pieces import Cut, PieceGradient
 from .prefetch import WeightPrefetcher
 from .saved_hooks import active_hooks
 from .schedule import StorageRef
@@ -160,7 +161,7 @@ class _Pass:
             return functional.linear(input, values, bias)
         if values.is_cuda:
             self._prefetcher.release_if_large(weight.backing)
-        with self._gathering_again(part, memory_of(values)):
+        with _gathering_again(self._prefetcher.read, part, memory_of(values)):
             return functional.linear(input, values, bias)
 
     def _add_to_region(self, unpack: object, weight: ShardedTensor) -> bool:
@@ -173,28 +174,65 @@ class _Pass:
         return has_room and getattr(unpack, "__globals__", None) is vars(checkpoint)
 
     def gather(self, weight: ShardedTensor, part: StorageRef) -> Tensor:
-        data = self._read(part)
+        data = _read(self._prefetcher.read, part)
         values = weight.within_cast(data, part.cast[1]) if part.cast else weight.within(data)
         return _attach(weight, [values]) if weight.requires_grad else values
 
-    def _read(self, part: StorageRef) -> Tensor:
-        """Returns a gathered weight that autograd can save.
 
-        A weight prefetched in inference mode, as during a teacher model's pass, must be cloned."""
-        data = self._prefetcher.read(part)
-        return data.clone() if data.is_inference() else data
+def _read(read: Callable[[StorageRef], Tensor], part: StorageRef) -> Tensor:
+    """Returns a gathered weight that autograd can save.
 
-    def _gathering_again(self, part: StorageRef, memory: int | None) -> saved_tensors_hooks:
-        """Makes autograd save only the geometry of views of `memory`, and gather again later."""
+    A weight prefetched in inference mode, as during a teacher model's pass, must be cloned."""
+    data = read(part)
+    return data.clone() if data.is_inference() else data
 
-        def pack(tensor: Tensor) -> object:
-            if memory_of(tensor) == memory:
-                return Geometry.of(tensor)
-            return tensor.detach(), tensor._version
 
-        def unpack(saved: Any) -> Tensor:
-            if isinstance(saved, Geometry):
-                return saved.view_of(self._read(part))
-            return unchanged(saved)
+def _gathering_again(
+    read: Callable[[StorageRef], Tensor], part: StorageRef, memory: int | None
+) -> saved_tensors_hooks:
+    """Makes autograd save only the geometry of views of `memory`, and gather again later."""
 
-        return saved_tensors_hooks(pack, unpack)
+    def pack(tensor: Tensor) -> object:
+        if memory_of(tensor) == memory:
+            return Geometry.of(tensor)
+        return tensor.detach(), tensor._version
+
+    def unpack(saved: Any) -> Tensor:
+        if isinstance(saved, Geometry):
+            return saved.view_of(_read(read, part))
+        return unchanged(saved)
+
+    return saved_tensors_hooks(pack, unpack)
+
+
+class _AttachPiece(torch.autograd.Function):
+    """Passes the gradient of a piece to its parameter."""
+
+    @staticmethod
+    def forward(context: Any, _: Tensor, values: list[Tensor], cut: Cut, piece: int) -> Tensor:
+        context.place = cut, piece
+        return values[0]
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None, None]:
+        return PieceGradient.of(gradient, *context.place), None, None, None
+
+
+def linear_on_piece(input: Tensor, weight: ShardedTensor, bias: Tensor | None, cut: Cut) -> Tensor:
+    """Computes a linear layer with this worker's piece of the weight, in any item."""
+    storage = weight.backing
+    device = _type_of(storage.device)
+    source = geometry_of(weight).dtype
+    target = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else source
+    part = StorageRef(storage.number, () if target == source else (source, target), cut=cut)
+    read = storage.group.reader([part])
+    rows = cut.rows // cut.pieces if cut.dim == 0 else cut.rows
+    values = _read(read, part).view(target).view(rows, -1)
+    if weight.requires_grad and torch.is_grad_enabled():
+        piece = storage.group.rank % cut.pieces
+        values = _AttachPiece.apply(weight, [values], cut, piece)  # type: ignore[no-untyped-call]
+    if active_hooks():  # A checkpointed region keeps its pieces from the recomputation on.
+        return functional.linear(input, values, bias)
+    with _gathering_again(read, part, memory_of(values)):
+        return functional.linear(input, values, bias)

@@ -37,6 +37,7 @@ class WeightPrefetcher:
         # For each released storage, the flag says whether its next read bypasses the windows.
         self._released: dict[int, bool] = {}
         self.window = 0  # the size of a window, in elements
+        self.limit: int | None = None  # a smaller size than the usual, for want of memory
         self._resident: Gathered = {}
         self._room = 0  # the bytes that `_resident` may still take
 
@@ -53,10 +54,12 @@ class WeightPrefetcher:
         self._released = {}
         if len(self._next) > _FORECASTS_MAX:
             self._next.clear()
+        self.window = self.limit or self.usual_window(model_elements)
+
+    def usual_window(self, model_elements: int) -> int:
         if self._window_mb is not None:
-            self.window = max(int(self._window_mb * (1 << 18)), 1)
-        else:
-            self.window = max(_ELEMENTS_MIN, model_elements // 64)
+            return max(int(self._window_mb * (1 << 18)), 1)
+        return max(_ELEMENTS_MIN, model_elements // 64)
 
     def forget(self) -> None:
         """Drops the gathered weights, since they may be about to change."""
@@ -108,6 +111,7 @@ class WeightPrefetcher:
         state = self._last
         seen = set()
         room = self.window
+        bucket = None
         while state[1] is not None and state not in seen:
             seen.add(state)
             part = state[1][0]
@@ -116,8 +120,11 @@ class WeightPrefetcher:
             elif part not in missing:
                 storage = self._group.storages.get(part.number)
                 # The owner may have freed a storage that is only predicted, and not being read.
-                if room <= 0 or storage is None or (storage.is_replaced and state != self._last):
+                if storage is None or (storage.is_replaced and state != self._last):
                     break
+                if missing and (storage.bucket != bucket or (bucket is None and room <= 0)):
+                    break
+                bucket = storage.bucket
                 missing[part] = None
                 room -= storage.elements
             state = state[1], self._next.get(state)

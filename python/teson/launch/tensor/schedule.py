@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from .pieces import Cut
+
 
 class StorageRef(NamedTuple):
     """Names a ShardedStorage, which its owner may cast to another dtype before sending it."""
@@ -14,6 +16,7 @@ class StorageRef(NamedTuple):
     number: int
     cast: tuple[torch.dtype, ...] = ()
     slice: int = 0  # the slice's index, in a transfer, which has a single owner
+    cut: Cut | None = None  # With a cut, each worker gets only its own piece.
 
 
 class Request(NamedTuple):

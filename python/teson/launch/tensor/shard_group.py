@@ -27,6 +27,7 @@ from teson.launch import Refusal
 from teson.launch.runtime.call_site import script_location
 
 from .layouts import Geometry
+from .pieces import Cut
 from .schedule import Agreement, Request, Schedule
 from .schedule import StorageRef as StorageRef
 
@@ -57,6 +58,7 @@ class ShardedStorage:
         self.elements = math.prod(like.shape)
         self.size = self.elements * like.dtype.itemsize
         self.placed_among = 0  # the elements of the module within which owners were balanced
+        self.bucket: int | None = None  # Storages of one module in `cluster.buckets` share it.
         self.is_replaced = False  # whether the parameter has since moved to another storage
         self.source: StorageWeakRef | None = None  # the tensor's memory before it was sharded
         self.version = 0  # the number of writes, which all workers count
@@ -320,7 +322,11 @@ class ShardGroup:
         found = {part: self._make_room(part, slices) for part in parts}
         transfers = Transfers()
         for (part, owner), readers in agreement.readers.items():
-            if self.rank == owner or self.rank in readers:
+            if self.rank != owner and self.rank not in readers:
+                continue
+            if part.cut:
+                self._scatter(part, owner, readers, slices.get(part), transfers)
+            else:
                 data = slices[part] if part in slices else self._own_bytes(part)
                 self._broadcast(data, owner, readers, transfers)
         if reduction:
@@ -336,13 +342,15 @@ class ShardGroup:
         storage = self.storages[part.number]
         dtypes = (str(dtype).removeprefix("torch.") for dtype in part.cast)
         words = self._owner(part), storage.number, part.slice, storage.version, storage.size
-        return " ".join(map(str, (*words, *dtypes)))
+        name = " ".join(map(str, (*words, *dtypes)))
+        return "/".join(map(str, (name, *part.cut))) if part.cut else name
 
     def _parse(self, name: str) -> tuple[StorageRef, int]:
-        words = name.split()
+        whole, *cut = name.split("/")
+        words = whole.split()
         owner = int(words[0])
         cast = tuple(getattr(torch, word) for word in words[5:])
-        part = StorageRef(int(words[1]), cast, int(words[2]))
+        part = StorageRef(int(words[1]), cast, int(words[2]), Cut(*map(int, cut)) if cut else None)
         if self.rank == owner and (part.number not in self.storages or self._name(part) != name):
             raise Refusal(SHARDS_DIVERGED)
         return part, owner
@@ -350,6 +358,8 @@ class ShardGroup:
     def _make_room(self, part: StorageRef, slices: Gathered) -> torch.Tensor:
         """Returns the buffer for the whole `part`, and adds that buffer's slices to `slices`."""
         storage = self.storages[part.number]
+        if part.cut:
+            return self._make_room_for_piece(part, part.cut, slices)
         if storage.owner == self.rank:
             return slices.setdefault(part, self._own_bytes(part))
         source, target = part.cast or (torch.uint8, torch.uint8)
@@ -365,6 +375,53 @@ class ShardGroup:
     def _own_bytes(self, part: StorageRef) -> torch.Tensor:
         data: torch.Tensor = self.storages[part.number].data
         return data.view(part.cast[0]).to(part.cast[1]).view(torch.uint8) if part.cast else data
+
+    def _make_room_for_piece(self, part: StorageRef, cut: Cut, slices: Gathered) -> torch.Tensor:
+        storage = self.storages[part.number]
+        source, target = part.cast or (torch.uint8, torch.uint8)
+        total = storage.size // source.itemsize * target.itemsize
+        sizes = cut.sizes(total, len(storage.owners), self.rank % cut.pieces)
+        data = buffer_for(sum(sizes), storage.device)
+        for index, view in enumerate(torch.split(data, sizes)):
+            slices[part._replace(slice=index)] = view
+            if storage.owners[index] == self.rank:
+                view.copy_(self._piece_for(self.rank, part._replace(slice=index)))
+        return data
+
+    def _piece_for(self, rank: int, part: StorageRef) -> torch.Tensor:
+        """Returns the bytes that `rank` needs of this worker's slice."""
+        assert part.cut
+        storage = self.storages[part.number]
+        source, target = part.cast or (torch.uint8, torch.uint8)
+        piece = rank % part.cut.pieces
+        values = part.cut.of_slice(
+            storage.data.view(source), part.slice, len(storage.owners), piece
+        )
+        return values.to(target).contiguous().flatten().view(torch.uint8)
+
+    def _scatter(
+        self,
+        part: StorageRef,
+        owner: int,
+        readers: list[int],
+        buffer: torch.Tensor | None,
+        transfers: Transfers,
+    ) -> None:
+        """Gives each reader its piece. If all ranks read, the owner's group passes them on."""
+        assert part.cut
+        pieces = part.cut.pieces
+        first = owner - owner % pieces
+        is_for_all = len(readers) == self.size - 1 and self.size > pieces
+        direct = [x for x in readers if first <= x < first + pieces] if is_for_all else readers
+        if self.rank == owner:
+            for reader in direct:
+                transfers.send(self._piece_for(reader, part), reader)
+        elif self.rank in direct:
+            assert buffer is not None
+            transfers.receive(buffer, owner)
+        if is_for_all:
+            data = self._piece_for(self.rank, part) if buffer is None else buffer
+            transfers.line_broadcast(data, first + self.rank % pieces)
 
     def _broadcast(
         self, data: torch.Tensor, owner: int, readers: list[int], transfers: Transfers

@@ -10,6 +10,7 @@ from functools import partial
 
 from teson.launch import FilePath
 from teson.launch.compat import PRETRAINED, Dependency, Original
+from teson.launch.integrations.parallelism import translate_distributed_config
 from teson.launch.main_process.turns import on_main
 from teson.launch.runtime import process
 
@@ -18,6 +19,7 @@ def adapt_models(is_sharded: bool) -> None:
     """Lets only the leader save a model, and loads a sharded model one tensor at a time."""
     module = "transformers.modeling_utils"
     save_on_leader(PRETRAINED, f"{module}:PreTrainedModel")
+    PRETRAINED.wrap(f"{module}:PreTrainedModel.from_pretrained")(_load_undistributed)
     if is_sharded:
         # transformers would make room for the whole model on one GPU, and load ahead in threads.
         os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
@@ -57,6 +59,11 @@ def _save_once(
     if keywords.get("push_to_hub"):
         return files.on_leader(lambda: write(save_directory))
     return files.on_leader(lambda: files.write_atomically(save_directory, write))
+
+
+def _load_undistributed(load: Original, /, *arguments: object, **keywords: object) -> object:
+    translate_distributed_config(keywords)
+    return load(*arguments, **keywords)
 
 
 def _load_on_own_device(load: Original, /, *arguments: object, **keywords: object) -> object:

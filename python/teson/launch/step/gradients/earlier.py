@@ -40,7 +40,7 @@ class EarlierGradients:
         self._parameters = parameters
         self._layout = layout
         self._is_sharded = workers.shards > 1
-        self._is_only = microbatches == 1 and workers.context_parallel == 1
+        self._is_only = microbatches == 1 and workers.split_degree == 1
         self._gradients = list(map(GRAD.__get__, parameters))
         self.exist = any(each is not None for each in self._gradients)
         # The next two fields describe a pass over the items in order, by index of the parameter.

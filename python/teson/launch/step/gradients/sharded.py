@@ -17,6 +17,7 @@ from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.state.values import TensorNames, is_ordinary
 from teson.launch.tensor.layouts import row_major
+from teson.launch.tensor.pieces import Cut, PieceGradient, padded
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.shard_group import ShardedStorage, ShardGroup
 from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatcher
@@ -26,6 +27,7 @@ from ..rounds import Item
 from .flat import SENT, Convert, FlatGradients, SentGradient
 
 _CAN_COUNT_USERS = TORCH_SINCE_2_8.is_met()
+_PIECE = 2  # The kind of a PieceGradient is this number plus the dimension of its cut.
 
 
 def _may_overwrite(gradient: torch.Tensor) -> bool:
@@ -50,9 +52,9 @@ class ShardedGradients(FlatGradients):
         device: torch.device,
         group: ShardGroup,
         dispatcher: ShardedDispatcher,
-        context_parallel: int = 1,
+        split_degree: int = 1,
     ) -> None:
-        self._context_parallel = context_parallel
+        self._split_degree = split_degree
         self._group = group
         self._dispatcher = dispatcher
         self._experts = dispatcher.sliced_weights()
@@ -92,10 +94,11 @@ class ShardedGradients(FlatGradients):
         self._prefetcher = prefetcher
         self._window = prefetcher.window
         self._own: dict[int, torch.Tensor] = {}  # the unsent gradients, by parameter index
-        # The next offer lists each new gradient's index, and whether it is a RemoteGradient.
-        self._news: list[tuple[int, bool]] = []
-        # The offers so far give that flag by parameter index, and then by rank.
-        self._holders: dict[int, dict[int, bool]] = {}
+        # The next offer lists each new gradient's index, and its kind. That is True for a
+        # RemoteGradient, and False for an ordinary one.
+        self._news: list[tuple[int, int]] = []
+        # The offers so far give that kind by parameter index, and then by rank.
+        self._holders: dict[int, dict[int, int]] = {}
         self._new_elements = 0  # the elements of the gradients in `_news`
         self._left = set(range(len(self._parameters)))
         # The sums of slices of experts that are still to go to their owners.
@@ -135,17 +138,21 @@ class ShardedGradients(FlatGradients):
         if self._is_abandoned:
             return
         self._expect_unsent(index)
+        self._new_elements += gradient.numel()
         is_remote = type(gradient) is RemoteGradient
-        self._news.append((index, is_remote))
+        kind: int = is_remote
+        if type(gradient) is PieceGradient:
+            kind = _PIECE + gradient.cut.dim if gradient.cut else False
+            gradient = gradient.held
+        self._news.append((index, kind))
         if not is_remote:
             if not is_ordinary(gradient) or gradient.device != self._device:
                 gradient = full_tensor(gradient.detach()).to_dense().to(self._device)
             gradient = gradient.reshape(-1).data  # It holds no other tensor alive.
             # See splitting/split_tensor.py. Dividing each wave's sum would round by the shards.
-            if self._context_parallel > 1:
-                gradient = gradient / self._context_parallel
+            if self._split_degree > 1:
+                gradient = gradient / self._split_degree
         self._own[index] = gradient
-        self._new_elements += gradient.numel()
 
     def _accumulated(self, index: int, parameter: ShardedTensor) -> None:
         if parameter.grad is None:
@@ -157,7 +164,7 @@ class ShardedGradients(FlatGradients):
         if self._new_elements > 2 * self._window:
             self._group.request(())
 
-    def offer(self) -> list[tuple[int, bool]]:
+    def offer(self) -> list[tuple[int, int]]:
         """Returns the gradients that have become ready here since the last negotiation."""
         news = self._news
         self._news = []
@@ -167,11 +174,12 @@ class ShardedGradients(FlatGradients):
     def is_complete(self) -> bool:
         return self._is_abandoned or not (self._left or self._relayed)
 
-    def feign(self, offer: list[tuple[int, bool]]) -> None:
+    def feign(self, offer: list[tuple[int, int]]) -> None:
         """Puts undefined values in the place of gradients that the other workers expect."""
-        for index, _ in offer:
+        for index, kind in offer:
             parameter = self._parameters[index]
-            self._own[index] = self._empty(parameter.numel(), dtype=parameter.dtype)
+            count = parameter.numel() // (self._split_degree if kind >= _PIECE else 1)
+            self._own[index] = self._empty(count, dtype=parameter.dtype)
 
     def abandon(self) -> None:
         """Drops the rest of this wave's gradients, since it will be computed again."""
@@ -191,9 +199,9 @@ class ShardedGradients(FlatGradients):
         # Workers on the same path make the same offer.
         for offer, run in itertools.groupby(range(len(offers)), offers.__getitem__):
             ranks = list(run) if offer else []
-            by_flag = [dict.fromkeys(ranks, is_remote) for is_remote in (False, True)]
-            for index, is_remote in offer:
-                self._holders.setdefault(index, {}).update(by_flag[is_remote])
+            by_kind = {kind: dict.fromkeys(ranks, kind) for kind in {x for _, x in offer}}
+            for index, kind in offer:
+                self._holders.setdefault(index, {}).update(by_kind[kind])
         busy = {rank for rank, is_done in enumerate(are_done) if not is_done}
         room = self._window  # What is left at the end goes by windows too, since it takes buffers.
         for index in list(self._holders) if busy else sorted(self._left):
@@ -204,9 +212,11 @@ class ShardedGradients(FlatGradients):
                 self._left.remove(index)
                 is_experts = self._parameters[index] in self._experts
                 add = self._add_experts if is_experts else self._add_dense
+                if self._split_degree > 1 and max(holders.values(), default=0) >= _PIECE:
+                    add = self._add_pieces
                 add(index, self._holders.pop(index, {}), transfers)
 
-    def _add_dense(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+    def _add_dense(self, index: int, holders: dict[int, int], transfers: Transfers) -> None:
         """Sums a parameter's gradients on its owner, or each slice on the owner of that slice."""
         rank = self._group.rank
         parameter = self._parameters[index]
@@ -245,7 +255,38 @@ class ShardedGradients(FlatGradients):
         if rank in owners:
             transfers.afterwards.append(partial(self._finish, index))
 
-    def _add_experts(self, index: int, holders: dict[int, bool], transfers: Transfers) -> None:
+    def _add_pieces(self, index: int, holders: dict[int, int], transfers: Transfers) -> None:
+        """Sums each piece in the owner's tensor-parallel group, which hands it to the owner."""
+        rank = self._group.rank
+        parameter = self._parameters[index]
+        owners = parameter.backing.owners
+        piece = rank % self._split_degree
+        cut = Cut(len(parameter), holders.get(rank, _PIECE) - _PIECE, self._split_degree)
+        if len(kinds := set(holders.values())) > 1:  # Some item has used the whole matrix.
+            if holders.get(rank, False) >= _PIECE:
+                self._own[index] = padded(self._own[index], cut, piece).view(-1)
+            self._add_dense(index, holders, transfers)
+            return
+        cut = cut._replace(dim=kinds.pop() - _PIECE)
+        sizes = cut.sizes(parameter.numel(), len(owners), piece)
+        if (own := self._own.pop(index, None)) is None:
+            own = self._empty(sum(sizes)).fill_(0.0 if rank < self._item.ranks else -0.0)
+        for number, (owner, term) in enumerate(zip(owners, torch.split(own.float(), sizes))):
+            first = owner - owner % cut.pieces
+            transfers.line_reduce(term, first + piece)
+            if rank == first + piece != owner:
+                transfers.send_last(term, owner)
+            for other in range(cut.pieces) if rank == owner else ():
+                out = self._view(self._lane.flat, index).view(-1)
+                target = cut.of_slice(out, number, len(owners), other)
+                summed = term if other == piece else self._empty(target.numel())
+                if other != piece:
+                    transfers.receive_last(summed, first + other)
+                transfers.afterwards.append(partial(target.copy_, summed.view(target.shape)))
+        if rank in owners:
+            transfers.afterwards.append(partial(self._finish, index))
+
+    def _add_experts(self, index: int, holders: dict[int, int], transfers: Transfers) -> None:
         """Each worker of a group adds up its slice of the group's gradients of experts."""
         rank = self._group.rank
         parameter = self._parameters[index]

@@ -244,7 +244,7 @@ def test_every_checkpoint_is_evaluated_and_kills_change_nothing(case):
         assert text.count("restarting:") == victims.count("evaluators"), text
         return re.findall(r"checkpoint (\d+): accuracy (\d\.\d+)", text)
 
-    found = results(["evaluators", "teson.training.worker"])
+    found = results(["evaluators", "teson.training.models.export.compiled_worker"])
     print(found)
     assert [int(step) for step, _ in found] == list(range(20, 201, 20))
     assert float(found[-1][1]) > 0.9 and found == results([])

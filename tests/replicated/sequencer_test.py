@@ -243,6 +243,14 @@ def test_an_unforeseen_error_fails_the_calls(tmp_path, monkeypatch):
     assert "ZeroDivisionError" in str(answer.exception(0))
 
 
+def test_a_step_that_a_rollback_repeats_is_not_taken_for_the_named_one(tmp_path):
+    world = World(tmp_path)
+    world.pruner.note(step=1, number=10)
+    world.pruner.note(step=0, number=3)
+    world.save()
+    assert not world.pruner.checkpoint_before(10)
+
+
 def test_one_checkpoint_is_never_enough_to_prune(tmp_path):
     world = World(tmp_path)
     world.poll()

@@ -28,6 +28,7 @@ class Pruner:
         self._journal = journal
         self._job = job
         self._next_calls: dict[int, int] = {}  # by step: where its checkpoint would continue
+        self._step = 0  # the step that the workers have last reported
         self._requested_at = 0  # the journal's size at the last request, less what was pruned
         self._is_refusing = False
         self._limit = journal.bytes_max
@@ -37,6 +38,7 @@ class Pruner:
 
     def note(self, step: int, number: int) -> None:
         """The workers have committed `step`, and need call `number`. A checkpoint may be due."""
+        self._step = step
         # After a rollback, the same step can follow other calls. The earliest call is safe.
         self._next_calls[step] = min(number, self._next_calls.get(step, number))
         if time.monotonic() >= self._next_look:
@@ -59,7 +61,8 @@ class Pruner:
 
     def checkpoint_before(self, number: int) -> Checkpoint | None:
         """Returns a checkpoint that has all calls before `number`. No later call may have run."""
-        newest = self._job.checkpoints()[-1:]
+        # What is known of a later step dates from before a rollback.
+        newest = [each for each in self._job.checkpoints()[-1:] if each.step <= self._step]
         return next((each for each in newest if self._next_calls.get(each.step) == number), None)
 
     def shrink(self) -> None:

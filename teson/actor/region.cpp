@@ -136,11 +136,4 @@ std::optional<std::size_t> Region::index_of(std::size_t rank) const {
   return element;
 }
 
-std::vector<std::size_t> Region::ranks_list() const {
-  std::vector<std::size_t> list(ranks());
-  for (std::size_t element = 0; element < list.size(); ++element)
-    list[element] = rank_at(element);
-  return list;
-}
-
 }  // namespace teson::actor

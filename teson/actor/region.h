@@ -64,8 +64,6 @@ class Region {
   std::size_t rank_at(std::size_t element) const;
   /// The element with this base rank, if it is in the region.
   std::optional<std::size_t> index_of(std::size_t rank) const;
-  /// The base ranks of all elements, ascending.
-  std::vector<std::size_t> ranks_list() const;
 
   bool operator==(const Region&) const = default;
 

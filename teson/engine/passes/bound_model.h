@@ -58,7 +58,7 @@ Result<CapturedModel> capture_model(const job::TrainSection& settings, ModelDefi
 std::vector<std::string> passes_left_out(const job::TrainSection& settings);
 /// Runs all other passes.
 Result<void> optimize(graph::Graph& graph, const job::TrainSection& settings);
-/// Follows that for a GPU: graph::gpu::write_gradients, unless the run began without it.
+/// Follows that with graph::gpu::write_gradients, if the graph is for a GPU.
 void write_gradients(graph::Graph& graph, int microbatches);
 /// Adds the remedy for a model that cannot run as a graph.
 Error suggest_eager(const Error& error);

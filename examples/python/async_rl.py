@@ -75,16 +75,17 @@ class Buffer(Actor):
     """Update n trains on the prompts from n * PROMPTS_PER_UPDATE on. A prompt is lent only to
     weights that will be fresh enough then, so no episode is ever thrown away as stale."""
 
-    def __init__(self, updates: int) -> None:
-        self.waiting = list(range(updates * PROMPTS_PER_UPDATE))
+    def __init__(self) -> None:
+        self.waiting = [0]  # the prompts that have come back, and then the next new one
         self.leases: dict[str, int] = {}  # by the generator that plays the prompt
         self.played: dict[int, Episodes] = {}
 
     @endpoint
     def lend(self, generator: str, version: int) -> int | None:
         limit = (version + STALENESS_MAX + 1) * PROMPTS_PER_UPDATE
-        if generator not in self.leases and self.waiting and self.waiting[0] < limit:
+        if generator not in self.leases and self.waiting[0] < limit:
             self.leases[generator] = self.waiting.pop(0)
+            self.waiting = self.waiting or [self.leases[generator] + 1]
         return self.leases.get(generator)
 
     @endpoint
@@ -197,9 +198,7 @@ async def main(learner_class: Any = Learner, generator_class: Any = Generator) -
     actor.unhandled_fault_hook = lambda failure: None  # A failure also ends the next call.
     hosts = actor.cluster_hosts()
     learner = hosts.spawn_replicated("learner", learner_class, run_dir="runs/async_rl")
-    buffer = hosts.spawn_replicated(
-        "buffer", Buffer, options.updates, run_dir="runs/async_rl-buffer", gpus=[]
-    )
+    buffer = hosts.spawn_replicated("buffer", Buffer, run_dir="runs/async_rl-buffer", gpus=[])
     alive: list[str] = []
     await buffer.take_back.call_one(alive)  # from the generators of an earlier program
     tasks = [asyncio.create_task(learn(learner, buffer, options.updates))]

@@ -51,6 +51,13 @@ def test_the_reward_rises_and_reaches_the_report(case):
 
 
 @pytest.mark.soak
+def test_a_finished_run_can_be_extended(case):
+    for updates in 3, 8:
+        program = start(case, EXAMPLE, f"--updates={updates}", env=VARIABLES)
+        assert_whole(case, finish(case, program, seconds=HANG_SECONDS), updates)
+
+
+@pytest.mark.soak
 @pytest.mark.alone
 def test_generators_and_learner_are_busy_nine_tenths_of_the_time(case):
     program = start(case, SLEEPING, "--updates=12", env=VARIABLES | {"PLAY_SECONDS": "1"})

@@ -130,6 +130,18 @@ def test_the_forms_are_what_the_libraries_save(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_routers_bias_is_not_rounded(tmp_path):
+    model = tiny("glm4_moe", n_routed_experts=4, num_experts_per_tok=2, moe_intermediate_size=8)
+    model.model.layers[1].mlp.gate.e_score_correction_bias.fill_(7.001)
+    model.save_pretrained(tmp_path)
+    expected = type(model).from_pretrained(tmp_path, dtype=torch.bfloat16).state_dict()
+    assert {each.dtype for each in expected.values()} == {torch.bfloat16, torch.float32}
+    found = {}
+    Link(model).pull(found.update, Form(dtype="bfloat16"))
+    torch.testing.assert_close(found, dict(expected), rtol=0, atol=0)
+
+
+@pytest.mark.slow
 def test_the_guides_recipe_gives_vllm_the_weights_of_a_new_start(tmp_path):
     guide = (SOURCE / "docs/guides/replicated_actors.md").read_text()
     (recipe,) = (x for x in re.findall(r"```py\n(.*?)```", guide, re.S) if "reload_weights" in x)

@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from teson.common.precision import stays_in_fp32
+
 from .stored import StoredModule, actor_checkpoint
 
 _DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
@@ -54,7 +56,10 @@ def _write_model(stored: StoredModule, folder: Path, dtype: torch.dtype, merges:
     stored.load_into(model)
     if stored.recipe["adapter"] and merges:
         model = model.merge_and_unload()
-    model.to(dtype).save_pretrained(folder)
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if tensor.is_floating_point() and not stays_in_fp32(model, name):
+            tensor.data = tensor.to(dtype)
+    model.save_pretrained(folder)
     try:
         transformers = importlib.import_module("transformers")
         source = stored.recipe["source"]

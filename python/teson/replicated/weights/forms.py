@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from teson.common.precision import stays_in_fp32
 from teson.launch.serving.worker import full_tensor
 
 from .protocol import Form
@@ -23,6 +24,7 @@ class Weight(NamedTuple):
     name: str
     tensor: torch.Tensor  # whole, in the learner's dtype, and perhaps the parameter's own memory
     is_trained: bool
+    keeps_dtype: bool = False  # whatever dtype the generator has asked for
 
 
 def weights_in(module: Any, form: Form) -> Iterator[Weight]:
@@ -37,7 +39,9 @@ def weights_in(module: Any, form: Form) -> Iterator[Weight]:
     if form.lora:
         module = module.get_base_model() if hasattr(module, "get_base_model") else module
     weights = _own_weights(module, form)
-    return _with_checkpoint_names(module, weights) if form.checkpoint_names else weights
+    if form.checkpoint_names:
+        weights = _with_checkpoint_names(module, weights)
+    return (each._replace(keeps_dtype=stays_in_fp32(module, each.name)) for each in weights)
 
 
 def _own_weights(module: torch.nn.Module, form: Form) -> Iterator[Weight]:

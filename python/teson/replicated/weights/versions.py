@@ -20,7 +20,7 @@ from .tensors import checksum, memory_of, name_of, tensors_of
 def dtype_for(weight: Weight, form: Form, held: str | None) -> torch.dtype:
     """`held` is the dtype that the generator's module has for this tensor."""
     if form.dtype and weight.tensor.is_floating_point():
-        return to_torch_dtype(form.dtype)  # type: ignore[no-any-return]
+        return weight.tensor.dtype if weight.keeps_dtype else to_torch_dtype(form.dtype)
     return to_torch_dtype(held) if held else weight.tensor.dtype
 
 
@@ -48,6 +48,7 @@ class Version:
         requests: list[Request],
     ) -> None:
         """Copies the module's changed tensors, and the frozen ones that the `requests` lack."""
+        self.number = number
         self._taste = taste
         self._dtypes = dict(taste.dtypes)
         self._entries: dict[str, _Entry] = {}
@@ -65,7 +66,7 @@ class Version:
         requests: list[Request],
         by_source: dict[tuple[object, ...], _Entry],
     ) -> _Entry:
-        name, tensor, is_trained = weight
+        name, tensor, is_trained, _ = weight
         dtype = dtype_for(weight, self._taste.form, self._dtypes.get(name))
         own = checksum(tensor, tensor.is_cpu)
         source = own, tensor.dtype, dtype, tuple(tensor.shape)

@@ -68,6 +68,13 @@ def test_the_class_also_runs_in_plain_python():
         learner.update(batches(seed))
     torch.testing.assert_close(learner.weights(), plain_weights(1, 3))
 
+    with pytest.raises(ArithmeticError):
+        learner.update(batches(4), fails_after_step=True)
+    gradient = learner.model[0].weight.grad.clone()
+    with pytest.raises(ValueError, match="sample 2 is bad"):
+        learner.update([*batches(5, 2), 2])
+    assert torch.equal(learner.model[0].weight.grad, gradient)
+
 
 @pytest.mark.parametrize(("replicas", "shards"), [(2, 1), (1, 2)])
 def test_a_read_changes_no_later_result(case, spawn, replicas, shards):
@@ -257,6 +264,12 @@ def test_an_exception_on_one_follower_costs_no_call(spawn, faults):
     assert call(learner.state)["log"] == ["on all workers"]
     torch.testing.assert_close(call(learner.weights), plain_weights(1, 2))
     assert faults.empty()
+
+
+def test_a_call_after_which_the_replicas_differ_has_no_effect(case, spawn, faults):
+    learner = spawn(Replay, replicas=2, sets=["cluster.min_replicas=2"])
+    assert "the actor's attributes" in str(error_of(learner.write, "self.log.append(os.getpid())"))
+    assert call(learner.read, "")[0] == [0] and faults.empty()
 
 
 def test_a_transient_error_does_not_turn_into_an_effect_in_a_replay(case, spawn):

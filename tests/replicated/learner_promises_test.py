@@ -47,6 +47,8 @@ class Researcher(Learner):
         self.rollouts = queue.Queue()
         self.totals = torch.zeros(3)
         self.logger = None
+        started = self.job.once(time.time_ns)
+        self.get_start = lambda: started
         self.large = [{"text": f"{n:4096}", "visits": 0} for n in range(5000)]
 
     @endpoint
@@ -68,10 +70,31 @@ class Researcher(Learner):
 
     @endpoint
     def train(self, seed, until=None):
-        while until and not self.job.once(pathlib.Path(until).exists):
-            time.sleep(0.05)
+        self.wait_for(until)
         self.update(batches(seed))
         log_metrics(reward=seed / 10)
+        self.take_average()
+
+    def wait_for(self, path):
+        while path and not self.job.once(pathlib.Path(path).exists):
+            time.sleep(0.05)
+
+    @endpoint(read_only=True)
+    def evaluate(self, until=None):
+        self.wait_for(until)
+        return self.get_start()
+
+    @endpoint
+    def forward_backward(self, items):
+        self.job.accumulate(self.backward, items)
+
+    @endpoint
+    def optim_step(self):
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    @endpoint
+    def take_average(self):
         for average, weight in zip(self.average.parameters(), self.model.parameters()):
             average.data.copy_(weight.detach())
 
@@ -169,14 +192,29 @@ def test_a_pull_does_not_wait_for_an_update(case, spawn):
     update.get(HANG_SECONDS)
     assert_pulls(learner, 1, 2)
 
-    # Neither does the first pull from another leader.
+    # Neither does a pull that comes while the job restarts.
     gate.unlink()
+    _, workers = job_processes(case)
     kill_job(case)
-    call(learner.note, 0)
+    wait_until(lambda: not set(workers) & set(job_processes(case)[1]), HANG_SECONDS, workers.copy)
     update = learner.train.call_one(3, until=str(gate))
     assert_pulls(learner, 1, 2)
     gate.touch()
     update.get(HANG_SECONDS)
+
+    # Calls that only add gradients are no updates, and a write through `.data` is one.
+    assert_pulls(learner, 1, 2, 3, name="average")
+    for items in [[torch.zeros(0, 8)]] * 20 + [batches(4)]:
+        call(learner.forward_backward, items)
+    gate.unlink()
+    evaluation = learner.evaluate.call_one(until=str(gate))
+    assert_pulls(learner, 1, 2, 3)
+    gate.touch()
+    evaluation.get(HANG_SECONDS)
+    call(learner.optim_step)
+    call(learner.take_average)
+    for name in "model", "average":
+        assert_pulls(learner, 1, 2, 3, 4, name=name)
 
 
 def test_a_run_branches_rewinds_and_takes_edits(case, spawn, faults):
@@ -185,6 +223,7 @@ def test_a_run_branches_rewinds_and_takes_edits(case, spawn, faults):
     call(learner.begin, "a")
     learner.train.call_one(1)
     good = save_checkpoint(learner, "good")
+    started = call(learner.evaluate)
     call(learner.train, 2)
     with pytest.raises(RuntimeError, match="wait for its stop"):
         rewind(folder, "good")
@@ -206,6 +245,7 @@ def test_a_run_branches_rewinds_and_takes_edits(case, spawn, faults):
     learner = spawn(Researcher)
     call(learner.train, 4)
     assert_pulls(learner, 1, 4)
+    assert call(learner.evaluate) == started
     assert logged(folder) == [(1, 0.1), (2, 0.4)] and faults.empty()
 
 

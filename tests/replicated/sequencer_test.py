@@ -279,6 +279,24 @@ def test_the_journal_shrinks_behind_an_audited_checkpoint(tmp_path, monkeypatch)
         assert world.journal.first == first
 
 
+def test_a_stop_prunes_and_an_empty_journal_keeps_the_metrics(tmp_path, monkeypatch):
+    monkeypatch.setattr(pruning, "_INTERVAL_BYTES_MIN", 100_000)
+    monkeypatch.setattr(Checkpoint, "is_trusted", lambda _: True)
+    world = World(tmp_path, limit=1 << 30)
+    world.poll()
+    world.front.submit(bytes(200_000), is_read=False)
+    world.read()
+    world.save()
+    world.poll()
+    world.save()
+    world.pruner.shrink_after_stop()
+    assert world.journal.first == world.journal.end == 2
+
+    world.start_program()
+    lines = map(json.loads, (tmp_path / "logged/metrics.jsonl").read_text().splitlines())
+    assert [line["call"] for line in lines if "read" not in line] == [1]
+
+
 def test_the_journal_leaves_half_of_a_small_disk_to_the_checkpoints(tmp_path, monkeypatch):
     world = World(tmp_path, limit=1 << 30)
     size = 24 << 20

@@ -65,7 +65,7 @@ TORCH = Dependency(
         "self._non_persistent_buffers_set self._backward_hooks self._backward_pre_hooks "
         "self._forward_pre_hooks self._forward_hooks",
         "torch.nn:Linear": "forward=",
-        "torch.nn:Parameter": "grad=",
+        "torch.nn:Parameter": "grad= data=",
         "torch.nn.modules.batchnorm": "_NormBase",
         "torch.nn.utils": "get_total_norm=",
         "torch.nn.utils.clip_grad": "_get_total_norm=",

@@ -29,7 +29,7 @@ from .pruning import Pruner
 from .sequencer import INTERRUPTIONS_MAX, Sequencer
 from .settings import Settings
 from .training_job import TrainingJob
-from .weights.protocol import ENDPOINT, Status, Taste, with_pulled
+from .weights.protocol import ENDPOINT, Status, Taste, taste_of, with_pulled
 from .weights.relay import PullRelay
 
 # When the program ends, the job gets this long to save. Then it finishes without the program.
@@ -67,9 +67,16 @@ def _forward(name: str, is_read: bool) -> Any:
 async def _pull(self: Front, name: str, requests: list[Any]) -> object:
     server = self._teson_server
     sequencer = server.sequencer
-    must_wait = sequencer.is_busy and not await in_thread(sequencer.wait_for_calls, _PULL_SECONDS)
-    if must_wait and await in_thread(server.pulls.ask, name, requests, sequencer.answered_call):
-        return Status.SENT
+    is_known = all(taste_of(name, each) in server.pulled for each in requests)
+    must_wait = False
+    while sequencer.is_busy and not must_wait:
+        await in_thread(sequencer.wait_while_busy, _PULL_SECONDS)
+        if sequencer.is_busy:
+            is_sent = await in_thread(server.pulls.ask, name, requests, sequencer.answered_call)
+            if is_sent:
+                return Status.SENT
+            # The next leader publishes a known form unasked, perhaps long before the queue ends.
+            must_wait = is_sent is not None or not is_known
     status = await self._teson_call(ENDPOINT, (name, requests, must_wait), {}, is_read=True)
     server.pulled = with_pulled(server.pulled, name, requests, must_wait)
     return status
@@ -200,7 +207,7 @@ class _Server:
         self._listener.close()
         self.pulls.hold(None)
         with contextlib.suppress(OSError):
-            self._pruner.shrink()
+            self._pruner.shrink_after_stop()
         self._journal.close()
 
 

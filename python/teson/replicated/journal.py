@@ -314,9 +314,9 @@ class Journal:
         return None
 
     def last_outcome(self) -> int:
-        """Returns the number of the latest call that has an outcome, or else 0."""
+        """Returns the latest call that has an outcome, or else the call before the `first`."""
         numbers = range(self.end - 1, self.first - 1, -1)
-        return next((each for each in numbers if self.has(Kind.OUTCOME, each)), 0)
+        return next((each for each in numbers if self.has(Kind.OUTCOME, each)), self.first - 1)
 
     def first_trusted_call(self) -> int:
         """Returns the first call after the job's last rollback for faulty hardware, or else 0."""

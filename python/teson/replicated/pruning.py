@@ -75,6 +75,13 @@ class Pruner:
         if trusted:
             self._remove(saved[saved.index(trusted[-1]) :], size=0)
 
+    def shrink_after_stop(self) -> None:
+        """No worker reports the step of the stop's checkpoint, which follows all other steps."""
+        for newest in self._job.checkpoints()[-1:]:
+            if newest.step > self._step:
+                self._next_calls.setdefault(newest.step, self._next_calls.get(self._step, 0))
+        self.shrink()
+
     def _with_successor(self, saved: list[Checkpoint]) -> list[Checkpoint]:
         """With checkpoint.keep = 1, the user has chosen to rely on one checkpoint."""
         return saved if self._job.setting("checkpoint", "keep") == 1 else saved[:-1]

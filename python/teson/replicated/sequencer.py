@@ -18,6 +18,7 @@ from .link import NO_CALL, WAIT_SECONDS, Order, Request
 from .metrics import MetricsLog
 from .named_checkpoints import ORIGIN_FILE
 from .pruning import Pruner
+from .weights.protocol import ENDPOINT
 
 INTERRUPTIONS_MAX = 10
 _VOID = b""  # the outcome of a call that the workers skip
@@ -250,16 +251,16 @@ class Sequencer:
             self._interruptions = 1 if has_answered else self._interruptions + 1
             return self._interruptions < INTERRUPTIONS_MAX
 
-    def wait_for_calls(self, seconds: float) -> bool:
-        """Returns whether the journaled calls so far have been answered within this time."""
+    def wait_while_busy(self, seconds: float) -> None:
         with self._changed:
-            end = self._journal.end
-            return self._changed.wait_for(lambda: self._needed >= end, seconds)
+            self._changed.wait_for(lambda: not self.is_busy, seconds)
 
     @property
     def is_busy(self) -> bool:
-        """Whether a read would have to wait for a journaled call, or for a replay."""
-        return self._needed < self._journal.end
+        """Whether a pull would have to wait for a call of the user's endpoints, or for a replay."""
+        with self._changed:
+            has_read = any(_endpoint_of(each.call) != ENDPOINT for each in self._reads.values())
+            return not self._failure and (has_read or self._needed < self._journal.end)
 
     def hold(self) -> int | None:
         """Keeps later calls from running until `checkpoint` ends, and returns its argument."""

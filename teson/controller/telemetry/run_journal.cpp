@@ -268,7 +268,7 @@ void RunJournal::committed(const job::StepReport& report) {
   } else if (has_diverged_ && !had_diverged) {
     warning(
         "step {}: the loss and the gradient are not finite. While that lasts, "
-        "periodic checkpoints pause, so that --rewind finds a good one",
+        "periodic checkpoints pause, so that a good one remains",
         step.step);
   }
   if (execution_class_ && !execution_class_->empty())

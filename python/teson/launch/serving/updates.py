@@ -11,9 +11,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from teson.launch import StateDict
 from teson.launch.calls import Call
+from teson.launch.compat import TORCH
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import checksums
 from teson.launch.tensor.sharded_tensor import ShardedTensor
+
+_DATA = vars(torch._C.TensorBase)["data"]
 
 
 def version_of(tensor: torch.Tensor) -> int:
@@ -35,7 +38,17 @@ class UpdateCounts:
         self._sums = self._checksums()
         self._steps = collections.Counter[str]()  # within the running call
         self.has_written = False  # whether the latest call may have changed a parameter
+        self._exposed: set[int] = set()  # the ids of the parameters whose `.data` the call has used
         register_optimizer_step_post_hook(self._on_step)
+        TORCH.replace("torch.nn:Parameter.data", property(self._get_data, self._set_data))
+
+    def _get_data(self, parameter: torch.Tensor) -> object:
+        self._exposed.add(id(parameter))
+        return _DATA.__get__(parameter)
+
+    def _set_data(self, parameter: torch.Tensor, data: torch.Tensor) -> None:
+        self._exposed.add(id(parameter))
+        _DATA.__set__(parameter, data)
 
     def _parameters(self) -> dict[torch.Tensor, str]:
         tensors = self._registry.tensors().items()
@@ -58,13 +71,17 @@ class UpdateCounts:
         parameters = self._parameters()
         versions = list(map(version_of, parameters))
         self._steps.clear()
+        self._exposed.clear()
         yield
         has_trained = bool(self._steps or call.outcome.gradients)
         self.has_written = has_trained or versions != list(map(version_of, parameters))
+        if not self.has_written:  # No sharded tensor is exposed, so each worker can sum alone.
+            parameters = {x: name for x, name in parameters.items() if id(x) in self._exposed}
+        sums = dict(zip(parameters.values(), checksums(parameters)))
+        changed = [name for name, now in sums.items() if self._sums.get(name) != now]
+        self.has_written |= bool(changed)
         if self.has_written:
-            earlier = self._sums
-            self._sums = self._checksums()
-            changed = (name for name, now in self._sums.items() if earlier.get(name) != now)
+            self._sums = self._sums | sums
             self._counts += self._steps | collections.Counter(_modules_of(changed))
 
     def of(self, module: torch.nn.Module) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import threading
 import time
@@ -36,7 +37,7 @@ class Publisher:
         self._connect = connect
         self._sender = Sender(worker.updates_of)
         self._published_call = 0
-        self._unpulled: dict[Taste, int] = {}  # the updates since the last pull
+        self._unpulled = collections.Counter[Taste]()  # the new versions since the last pull
         self._check_seconds = 0.0  # how long the quickest renewal has taken
         self._thread: threading.Thread | None = None
 
@@ -61,7 +62,7 @@ class Publisher:
         return status
 
     def publish(self, call_seconds: float) -> None:
-        """Only a checksum shows a write through `.data`, so a check follows any slow call."""
+        """Only a checksum shows a write to a buffer, so a check follows any slow call."""
         number = self._worker.next_call - 1
         if number == self._published_call and not self._pulled:
             return
@@ -69,7 +70,6 @@ class Publisher:
         if self._sender.versions and (has_written or call_seconds > self._check_seconds):
             began = time.monotonic()
             for taste in list(self._sender.versions):
-                self._unpulled[taste] = self._unpulled.get(taste, 0) + has_written
                 if not self._renew(taste):
                     versions = self._sender.versions.items()
                     self._sender.versions = {key: each for key, each in versions if key != taste}
@@ -83,13 +83,17 @@ class Publisher:
         self._listen()
 
     def _renew(self, taste: Taste) -> bool:
-        if self._unpulled[taste] > _UNPULLED_MAX or self._sender.has_backlog():
+        """Returns whether the version is up to date, and worth keeping."""
+        if self._sender.has_backlog():
             return False
+        earlier = self._sender.versions.get(taste)
         try:
-            self._sender.renew(self._worker.instance, taste, [])
+            version = self._sender.renew(self._worker.instance, taste, [])
         except (AttributeError, TypeError):  # The module is gone. The next pull gets this error.
             return False
-        return True
+        if earlier and version.number != earlier.number:
+            self._unpulled[taste] += 1
+        return self._unpulled[taste] <= _UNPULLED_MAX
 
     def _listen(self) -> None:
         if self._sender.versions and not (self._thread and self._thread.is_alive()):

@@ -27,8 +27,10 @@ class PullRelay:
             self._changed.notify_all()
             self._changed.wait_for(lambda: not link or self._link is not link)
 
-    def ask(self, name: str, requests: list[Request], answered_call: int) -> bool:
-        """Returns whether the leader sends a version that it has published after that call."""
+    def ask(self, name: str, requests: list[Request], answered_call: int) -> bool | None:
+        """Returns whether the leader sends a version that it has published after that call.
+
+        Returns None if no leader has answered, as during a restart."""
         with self._changed:
             if self._link:
                 with contextlib.suppress(OSError, EOFError):
@@ -37,4 +39,4 @@ class PullRelay:
                         return bool(codec.decode(memoryview(self._link.recv_bytes())))
                 self._link = None
                 self._changed.notify_all()
-            return False
+            return None

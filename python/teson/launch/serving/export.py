@@ -13,9 +13,7 @@ from typing import Any
 
 import torch
 
-from teson.common.precision import stays_in_fp32
-
-from .stored import StoredModule, actor_checkpoint
+from .stored import StoredModule, actor_checkpoint, stays_in_fp32
 
 _DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 

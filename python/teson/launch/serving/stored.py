@@ -34,6 +34,12 @@ def actor_checkpoint(path: FilePath) -> Path | None:
     return None
 
 
+def stays_in_fp32(model: object, tensor_name: str) -> bool:
+    """Whether transformers keeps this tensor in fp32 in a 16-bit model, such as a router's bias."""
+    patterns = getattr(model, "_keep_in_fp32_modules_strict", None) or ()
+    return any(re.search(each, tensor_name) for each in patterns)
+
+
 class _Section:
     """The bytes of one section (docs/formats/checkpoint.md). A read checks each block."""
 

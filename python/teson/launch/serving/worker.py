@@ -25,8 +25,17 @@ from teson.launch.tensor.sharded_tensor import full_tensor
 from .actor_state import ActorState
 from .appends import Appends
 from .changes import ChangeWatch
+from .stored import stays_in_fp32
 
-__all__ = ["Result", "ServingWorker", "digest_of", "full_tensor", "on_host", "steps_taken"]
+__all__ = [
+    "Result",
+    "ServingWorker",
+    "digest_of",
+    "full_tensor",
+    "on_host",
+    "stays_in_fp32",
+    "steps_taken",
+]
 
 _COMPARISON_CALLS = 1024  # Workers compare their state this often, and at each power of two before.
 _IN_ONCE = "(read clocks, files and unseeded random numbers within job.once)"

@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from teson.common.precision import stays_in_fp32
-from teson.launch.serving.worker import full_tensor
+from teson.launch.serving.worker import full_tensor, stays_in_fp32
 
 from .protocol import Form
 from .tensors import tensors_of

@@ -260,6 +260,14 @@ TESON_EXPORT const char* teson_script_value(std::size_t index, std::size_t* byte
   return value.data();
 }
 
+TESON_EXPORT bool teson_script_reach_guard(std::uint64_t place) {
+  return script().or_exit([=] { return script().rank.rounds().reach_guard(place); });
+}
+
+TESON_EXPORT void teson_script_leave_guard(std::uint64_t place) {
+  script().or_exit([=] { return script().rank.rounds().leave_guard(place); });
+}
+
 /// It also frees the state that teson_script_read reads.
 TESON_EXPORT void teson_script_boundary() {
   script().saved.clear();

@@ -109,7 +109,7 @@ class Fatal:
         return os.kill(os.getpid(), 9) if step == 2 and is_first_leader else (int, ())
 for step in job.steps(range(6)):
     train()
-    if rank == 0:
+    if (is_first_leader or step > 2) and rank == 0:  # as if a clock decided
         torch.save(Fatal(), sys.argv[1].format(step))
 """
 HDF5 = """
@@ -164,10 +164,9 @@ def test_a_block_that_all_workers_run_writes_once_although_its_main_process_dies
     assert json.loads((case.folder / "history.json").read_text()) == list(range(6))
     assert len(list(case.folder.glob("export*/*.pt"))) == 12
     assert (case.folder / "lines").read_text() == "same\n" * 6
-    # Nobody repeats what native code was to write after the death.
     rows = sqlite3.connect(case.folder / "steps.db").execute("select * from steps").fetchall()
-    assert [str(step) for (step,) in rows] == list("01245")
-    assert (case.folder / "by_program").read_text().split() == list("01245")
+    assert [str(step) for (step,) in rows] == list("012345")
+    assert (case.folder / "by_program").read_text().split() == list("012345")
 
 
 @pytest.mark.slow

@@ -44,8 +44,7 @@ def run_and_check(case, replicas, deaths, inject=()):
     needs("safetensors")
     command = [SCRIPT, LAST_STEP, *deaths]
     sets = [f"cluster.min_replicas={replicas}"]
-    options = ["--accept-changes"]  # A file that only the main process writes may be lost.
-    run = launch(case, "run", command, replicas=replicas, sets=sets, inject=inject, options=options)
+    run = launch(case, "run", command, replicas=replicas, sets=sets, inject=inject)
     # A replacement that is still catching up starts again when the leader dies.
     failures = [each for each in run.summary()["failures"] if "is lost" not in each["cause"]]
     assert len(failures) == len(deaths) + len(inject), run.text()
@@ -53,29 +52,23 @@ def run_and_check(case, replicas, deaths, inject=()):
     leaders = pairs_in(case.folder / "leaders")
     for kind, steps in STEPS.items():
         folder = case.folder / kind
-        # Nobody repeats a block that only the main process runs in a loop.
-        lost = [int(each[0]) for each in deaths if kind == "alone" and kind in each]
         names = {f"{n}{end}" for n in steps for end in (".pt", ".pickle", "/model.safetensors")}
         found = {str(each.relative_to(folder)) for each in folder.rglob("*") if each.is_file()}
-        assert found - {"log", "last.pickle"} <= names, run.text()
-        assert {int(name[0]) for name in names - found} <= set(lost), run.text()
-        for name in found & names:
+        assert found - {"log", "last.pickle"} == names, run.text()
+        for name in names:
             step, pid = step_and_writer(folder / name)
             assert step == int(name[0]) and (step, pid) in leaders, (kind, name, run.text())
 
-        complete = [step for step in steps if step not in lost]
-        assert step_and_writer(folder / "last.pickle")[0] == complete[-1]
+        assert step_and_writer(folder / "last.pickle")[0] == steps[-1]
         lines = pairs_in(folder / "log")
-        assert [step for step, _ in lines] == complete and set(lines) <= set(leaders), run.text()
+        assert [step for step, _ in lines] == list(steps) and set(lines) <= set(leaders), run.text()
     return run
 
 
-def test_a_successor_completes_or_takes_back_the_files_of_a_dead_main_process(case):
+def test_a_successor_completes_the_files_of_a_dead_main_process(case):
     deaths = ["1:repeated/torch", "2:alone/torch", "4:alone/pickle"]
     text = run_and_check(case, 4, deaths).text()
-    assert "alone/2.pt', so that file is missing" in text, text
-    assert "alone/last.pickle', so that file has its earlier contents" in text, text
-    assert text.count("the main process died while it wrote") == 2, text
+    assert "the main process died while it wrote" not in text, text
 
 
 def test_an_exception_in_a_write_leaves_no_half_file(case):

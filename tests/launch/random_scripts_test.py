@@ -79,22 +79,11 @@ def verdict_of(case, seed):
             break
     found, expected = files_in(launched), files_in(plain)
     different = sorted(name for name in found | expected if found.get(name) != expected.get(name))
-    if different and not run.status and loses_a_block(parts, sessions, different):
-        return "lost with the leader", f"{different} differ: {about}"
     if not run.status:
         return ("wrong", f"{different} differ: {about}") if different else ("equal", about)
     ending = " ".join(run.text().splitlines()[-3:])
     is_whole = not different if way == "check" else nothing_is_lost(before, found, expected)
     return "stopped" if is_whole and REMEDY.search(ending) else "wrong", f"{about} {ending}"
-
-
-def loses_a_block(parts, sessions, different):
-    """Whether the difference is a known gap: the leader dies after it has voted on a step, and
-    nobody repeats what only it was to write next (docs/reference/launch.md#one-writer)."""
-    (kill, *_) = sessions[0].get("inject", [""])
-    only_by_leader = re.search(r" in guard|(database|program) in shared guard", str(parts))
-    is_after_vote = re.search("replica=0.*phase=(vote|apply)", kill)
-    return is_after_vote and only_by_leader and "result.json" not in different
 
 
 def nothing_is_lost(before, found, expected):

@@ -95,6 +95,11 @@ BUGS = {
 }
 # These are looked for in jobs of `teson launch`.
 SCRIPT_BUGS = {
+    "guard: a new leader skips the block that it has waited for": [
+        ("teson/train/script/rounds.cpp", "if (!is_level || holders_.leads()) return is_level;",
+         "if (!is_level || holders_.leads()) return is_level && !is_new_epoch_;")],
+    "guard: a replacement is served while a worker waits at a guard": [
+        ("teson/train/script/rounds.cpp", "    TESON_TRY_VOID(wait_for_guards(holders_));\n", "")],
     "a worker that is behind does not get the logged rounds": [
         ("teson/train/script/round_log.cpp", "if (from == *source) return {};", "return {};")],
     "a learner counts the rounds from its boundary": [

@@ -92,6 +92,7 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
   host.lost = lost_;
   host.fabric = worker.fabric;
   host.front = front_ ? &*front_ : nullptr;
+  host.finished_blocks = &finished_blocks_;
   host.pause = [this] { pause(); };
   host.reached = [&](ScriptHost::Moment moment) {
     Visits& visits = visits_.at(static_cast<std::size_t>(moment));

@@ -84,6 +84,7 @@ class ScriptedJob {
   bool has_latecomer_ = false;  ///< to the pause
   int paused_throughout_ = 0;
   std::set<std::uint64_t> first_leaders_;
+  std::set<std::size_t> finished_blocks_;
   std::int64_t step_items_ = 0;
   std::array<Visits, ScriptHost::moments> visits_{};
 };

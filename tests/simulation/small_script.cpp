@@ -3,12 +3,14 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <limits>
 #include <memory>
 #include <optional>
 #include <span>
 
 #include <fmt/format.h>
 
+#include "teson/base/check.h"
 #include "teson/base/hash.h"
 #include "teson/net/codec.h"
 #include "tests/simulation/blocking_fabric.h"
@@ -141,8 +143,28 @@ class SmallScript final : public train::Script {
         TESON_TRY_VOID(rank_.rounds().boundary());
       } else {
         TESON_TRY_VOID(run_round());
+        TESON_TRY_VOID(pass_guard());
       }
     }
+    return {};
+  }
+
+  // Half of the scripts have a guard after some rounds. Some guards depend on a replica's clock.
+  Result<void> pass_guard() {
+    const std::uint64_t dice = call().items.front();
+    if (calls_.front().items.front() % 2 == 0 || dice % 3 == 0) return {};
+    const bool has_clock = dice % 4 == 0;
+    if (has_clock && mix({dice, static_cast<std::uint64_t>(rank_.order().replica)}) % 2 == 0)
+      return {};
+    train::Rounds& rounds = rank_.rounds();
+    TESON_TRY(const bool runs_block, rounds.reach_guard(state_.call));
+    if (runs_block) {
+      host_.work(call(), {.index = std::numeric_limits<std::size_t>::max(), .is_audit = true});
+      host_.finished_blocks->insert(state_.call);
+      return rounds.leave_guard(state_.call);
+    }
+    TESON_CHECK(has_clock || rounds.stopped() || host_.finished_blocks->contains(state_.call),
+                "a guarded block is lost", state_.call);
     return {};
   }
 

@@ -3,6 +3,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -41,6 +42,8 @@ struct ScriptHost {
   const BlockingFabric* fabric = nullptr;  ///< null: workers need only sockets
   SmallFront* front = nullptr;             ///< set if the script serves a replicated actor's calls
   std::function<void()> pause;
+  /// The calls after which some leader has run the guarded block. All processes share the set.
+  std::set<std::size_t>* finished_blocks = nullptr;
   /// Is told where the script is, so that a fault can strike there.
   enum class Moment : std::uint8_t { after_round, gradient, boundary, save, entry };
   static constexpr std::size_t moments = 5;

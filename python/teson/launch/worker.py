@@ -24,7 +24,7 @@ from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .preflight import package_of
-from .runtime import lost_writes, notes, process, rollback, undo_log
+from .runtime import block_journals, lost_writes, notes, process, rollback, undo_log
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
 from .runtime.settings import watch_job_files
 
@@ -110,11 +110,14 @@ def _protect_files(worker: process.Process) -> None:
         read_only.CheckedFiles(run_dir)
     results.current = results.Results(run_dir, not worker.is_first_try)
     worker.is_restarting = results.current.is_repeating
-    writer.current = writer.Writer(run_dir, worker.warn, worker.count)
-    writer.current.on_lost_write = lost_writes.add
+    # The journals listen first, since the writer may empty a file that is about to be overwritten.
     is_ours = functools.partial(is_own_entry, run_dir=os.path.realpath(run_dir))
     rollback.current = rollback.Rollback(run_dir, is_ours)
     file_events.listen(rollback.current.note)
+    block_journals.current = block_journals.BlockJournals(run_dir, rollback.current.records)
+    file_events.listen(block_journals.current.note)
+    writer.current = writer.Writer(run_dir, worker.warn, worker.count)
+    writer.current.on_lost_write = lost_writes.add
     file_events.listen(undo_log.note)
     file_events.listen(appends.current.note)
 

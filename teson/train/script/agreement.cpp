@@ -15,9 +15,17 @@ namespace teson::train {
 namespace {
 
 struct RoundHeader {
-  std::uint64_t claims = 0, tensors = 0;
+  std::uint64_t claims = 0, tensors = 0, is_guard = 0;
   bool operator==(const RoundHeader&) const = default;
 };
+
+Result<std::vector<RoundHeader>> gather_after_guards(const Holders& holders,
+                                                     const RoundHeader& own) {
+  while (true) {
+    TESON_TRY(auto headers, holders.gather(own));
+    if (std::ranges::none_of(headers, &RoundHeader::is_guard)) return headers;
+  }
+}
 
 // Returns the name and the value.
 std::pair<std::string_view, std::string_view> split_claim(std::string_view line) {
@@ -119,7 +127,7 @@ Result<void> expect_agreement(Holders& holders, const Round& round, const Claims
                               std::int64_t step) {
   TESON_TRY_VOID(expect_agreement_within(holders, round, step));
   const RoundHeader own{claims_digest(round), hash64(digests)};
-  TESON_TRY(const auto headers, holders.gather(own));
+  TESON_TRY(const auto headers, gather_after_guards(holders, own));
   if (std::ranges::count(headers, own) == std::ssize(headers)) return {};
   const bool same_claims =
       std::ranges::count(headers, own.claims, &RoundHeader::claims) == std::ssize(headers);
@@ -137,6 +145,17 @@ Result<void> expect_agreement(Holders& holders, const Round& round, const Claims
       holders.joined_at(holders.ranks().rank()) > holders.joined_at(holders.leader()))
     error.kind = ErrorKind::failed;
   return fail(std::move(error));
+}
+
+Result<bool> meet_at_guard(const Holders& holders, std::uint64_t place) {
+  TESON_TRY(const auto headers, holders.gather(RoundHeader{.claims = place, .is_guard = 1}));
+  const RoundHeader& leaders = headers[static_cast<std::size_t>(holders.leader())];
+  return leaders.is_guard == 0 || leaders.claims == place;
+}
+
+Result<void> wait_for_guards(const Holders& holders) {
+  TESON_TRY_VOID(gather_after_guards(holders, {}));
+  return {};
 }
 
 }  // namespace teson::train

@@ -32,4 +32,12 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
 Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
                               std::int64_t step);
 
+/// A holder may stop at a *guard* that the others skip. So each exchange of `expect_agreement` also
+/// serves one of `meet_at_guard`, and is repeated until no holder is at a guard.
+///
+/// Returns whether the leader is at the guard `place` too, or has gone on to a round.
+Result<bool> meet_at_guard(const Holders& holders, std::uint64_t place);
+/// Precedes any collective of the holders that does not follow `expect_agreement`.
+Result<void> wait_for_guards(const Holders& holders);
+
 }  // namespace teson::train

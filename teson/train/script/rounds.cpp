@@ -113,11 +113,38 @@ Result<Values> Rounds::replay() {
   return values;
 }
 
+// Returns false if the others have passed this worker's next round, which is then in the log.
+Result<bool> Rounds::enter_unless_behind() {
+  if (log_.next() == nullptr) TESON_TRY_VOID(enter_epoch());
+  return log_.next() == nullptr;
+}
+
+Result<bool> Rounds::reach_guard(std::uint64_t place) {
+  if (catch_up_.is_following() || stopped_) return false;
+  return in_any_epoch([&]() -> Result<bool> {
+    while (true) {
+      TESON_TRY(const bool is_level, enter_unless_behind());
+      if (!is_level || holders_.leads()) return is_level;
+      TESON_TRY(const bool has_passed, meet_at_guard(holders_, place));
+      if (has_passed) return false;
+    }
+  });
+}
+
+Result<void> Rounds::leave_guard(std::uint64_t place) {
+  return in_any_epoch([&]() -> Result<void> {
+    TESON_TRY(const bool is_level, enter_unless_behind());
+    if (is_level) TESON_TRY_VOID(meet_at_guard(holders_, place));
+    return {};
+  });
+}
+
 // `known` outlives the epoch, so only the items of a lost worker are computed again.
 Result<SharedValues> Rounds::map(ItemValues& known) {
   const Round& round = replica_.round();
-  if (log_.next() == nullptr) TESON_TRY_VOID(enter_epoch());
-  if (const RoundLog::Entry* const logged = log_.next()) {
+  TESON_TRY(const bool is_level, enter_unless_behind());
+  if (!is_level) {
+    const RoundLog::Entry* const logged = log_.next();
     if (logged->claims != claims_digest(round)) {
       return fail(ErrorKind::invalid,
                   "the workers have diverged: the others have made another call, or "
@@ -265,6 +292,7 @@ Result<void> Rounds::at_boundary() {
   }
   if (!holders_.is_connected() || committed_in_ != holders_.epoch().epoch) return {};
   if (holders_.has_learners()) {
+    TESON_TRY_VOID(wait_for_guards(holders_));
     TESON_TRY(const bool has_admitted, catch_up_.serve(log_));
     if (has_admitted) TESON_TRY_VOID(begin_epoch(/*was_learner=*/false));
   }

@@ -30,6 +30,11 @@ class Rounds {
   /// Returns once this worker has the values of all items, of which there is at least one. With
   /// shards, a step has at most batch.lanes.
   Result<SharedValues> run(const Round& round);
+  /// The script is at a block that only the leader runs, and that other replicas may skip, as
+  /// when a clock decides. Returns true if this replica leads: it then runs the block, and calls
+  /// `leave_guard`. Any other waits until a leader has done so, or has reached the next round.
+  Result<bool> reach_guard(std::uint64_t place);
+  Result<void> leave_guard(std::uint64_t place);
   /// The script is at the top of a loop, where it can be saved and entered. At the first one after
   /// a step, the job writes checkpoints, admits learners, lets replicas leave, and stops.
   Result<void> boundary();
@@ -58,6 +63,7 @@ class Rounds {
   Result<void> compute_items(const ItemValues& done, ItemValues& known);
   bool wants_step();
   Result<void> load_items(const ItemValues& done, ItemValues& known);
+  Result<bool> enter_unless_behind();
   Result<Values> step();
   Result<void> at_boundary();
   Result<void> finish(const Round& round);

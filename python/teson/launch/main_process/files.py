@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def alone(runner: StepRunner) -> AbstractContextManager[None]:
-    """Surrounds a block that only the main process runs, and that no other worker waits for."""
+    """Surrounds a block that only the main process runs, in a loop."""
     own = _writer_for(runner)
     return own.leading(Timing.TOGETHER, is_repeated=False) if own else nullcontext()
 

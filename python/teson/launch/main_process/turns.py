@@ -91,8 +91,8 @@ def barrier() -> None:
 def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -> Iterator[Turn]:
     """Yields this worker's part in a block, in which the job's calls stay local.
 
-    With `waits`, the other workers wait for the block's end, except within the job's loops. If
-    `per_host` is set too, and the workers have not joined yet, one worker of each host runs it.
+    With `waits`, the other workers wait for the block's end. If `per_host` is set too, and the
+    workers have not joined yet, one worker of each host runs it.
     `guard` is the place of the script's guard, for messages."""
     runner = runner_if_any()
     key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
@@ -141,7 +141,7 @@ def after_error(runner: StepRunner | None) -> Iterator[None]:
 def is_in_loop(runner: StepRunner | None) -> bool:
     """Whether the script is within one of the job's loops, in code that all workers run.
 
-    A guard in a loop may depend on a clock. Some workers may skip the guard, so none can wait."""
+    A guard in a loop may depend on a clock, so that some workers skip it."""
     return runner is not None and len(runner.script.position.frames) > 1 and not runner.is_local
 
 
@@ -162,9 +162,15 @@ def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractCont
     if not runner.is_live or process.worker().replayed_step:
         # This worker only repeats a part of the script that the run has been through.
         return nullcontext(Turn.OTHER)
-    if not waits or is_in_loop(runner):
+    if not waits:
         return nullcontext(Turn.of(leads(runner)))
-    return _on_leader(runner)
+    return _in_loop(runner) if is_in_loop(runner) else _on_leader(runner)
+
+
+@contextmanager
+def _in_loop(runner: StepRunner) -> Iterator[Turn]:
+    with runner.workers.guard_in_loop(location(caller())) as is_main:
+        yield Turn.of(is_main)
 
 
 @contextmanager

@@ -121,6 +121,8 @@ def declare(library: ctypes.CDLL) -> None:
         "read": (None, c_size_t, c_uint64, c_pointer, c_size_t),
         "round": (None, POINTER(Round)),
         "value": (c_pointer, c_size_t, POINTER(c_size_t)),
+        "reach_guard": (c_bool, c_uint64),
+        "leave_guard": (None, c_uint64),
         "boundary": (None,),
         "end": (None, c_char_p),
         "fail": (None, c_char_p, c_bool),

@@ -1,15 +1,13 @@
 """Takes back what the script has done to its files since the checkpoint from which it resumes.
 
 The steps after that checkpoint run again. They would otherwise append their lines twice, or fail
-to remove a file that has gone already. So each save begins a *journal* in the run's folder, which
-gets the version of each file before its first change. A *stamp* says how this run has left a file,
-so that a file with other writers is never taken back.
+to remove a file that has gone already. So each save begins a journal (file_journal.py) in the run's
+folder. A *stamp* says how this run has left a file, so that a file with other writers is never
+taken back.
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
 import os
 import shutil
 from contextlib import suppress
@@ -18,10 +16,10 @@ from pathlib import Path
 from typing import Callable
 
 from teson.common.file_events import FileEvent, muted
-from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles
+from teson.common.kept_files import KeptFiles
 from teson.common.replacing import write_json
 
-from . import notes, process
+from . import file_journal, notes, process
 from .call_site import is_scripts_call
 from .notices import Cost
 
@@ -74,32 +72,22 @@ class Rollback:
             if not any((each / f"{name}.json").exists() for each in others):
                 (self._folder / f"{name}.stamp").unlink(missing_ok=True)
 
+    def records(self, event: FileEvent) -> bool:
+        """Whether the script makes this change, and makes it again if its code runs again."""
+        if not self.is_recording or self._is_ours(event.path) or not is_scripts_call():
+            return False
+        return STAGING not in event.path + event.source  # A library's export must stay whole.
+
     def note(self, event: FileEvent) -> None:
         """Is told of a change that this process is about to make."""
-        if not self.is_recording or self._is_ours(event.path) or not is_scripts_call():
-            return
-        if STAGING in event.path + event.source:  # A library's export must stay whole.
+        if not self.records(event):
             return
         with suppress(OSError, ValueError):  # The script's write must not fail either.
             journal = self._folder / self._latest.read_text().strip()
-            # A large file has no copy, so it must stay under its new name.
-            if not event.source or self._keep(journal, event.source, appends=False):
-                self._keep(journal, event.path, event.appends)
-
-    def _keep(self, journal: Path, path: str, appends: bool) -> bool:
-        """Returns whether the journal has the path's earlier version."""
-        entry = journal / f"{_name_of(path)}.json"
-        if not entry.exists():
-            size = os.lstat(path).st_size if os.path.lexists(path) else None
-            if size is not None and size <= SMALL_BYTES_MAX and not os.path.isdir(path):
-                shutil.copy2(path, entry.with_suffix(""), follow_symlinks=False)
-            elif size is not None and not appends:
-                return False
-            entry.write_text(json.dumps([path, size]))
-        if path not in self._unstamped and not self._has_other_writers(path):
-            self._stamp_file(path).unlink(missing_ok=True)
-            self._unstamped.add(path)
-        return True
+            for path in file_journal.keep(journal, event):
+                if path not in self._unstamped and not self._has_other_writers(path):
+                    self._stamp_file(path).unlink(missing_ok=True)
+                    self._unstamped.add(path)
 
     @muted()
     def stamp(self) -> None:
@@ -110,7 +98,7 @@ class Rollback:
                 self._stamp_file(path).write_text(stamp_of(path))
 
     def _stamp_file(self, path: str) -> Path:
-        return self._folder / f"{_name_of(path)}.stamp"
+        return self._folder / f"{file_journal.name_of(path)}.stamp"
 
     def _has_other_writers(self, path: str) -> bool:
         """A file without a stamp was being written by this run."""
@@ -129,16 +117,8 @@ class Rollback:
 
         A death in here is harmless, since the journals are deleted last."""
         journals = [each for each in self._journals() if int(each.name) >= rounds]
-        entries: dict[str, tuple[int | None, Path]] = {}
-        if journals and int(journals[0].name) == rounds:
-            for entry in (each for x in reversed(journals) for each in x.glob("*.json")):
-                with suppress(ValueError):  # Its writer has died before the change.
-                    path, size = json.loads(entry.read_bytes())
-                    entries[path] = size, entry.with_suffix("")
-        created = {path for path, (size, _) in entries.items() if size is None}
-        for path, (_, copy) in entries.items():
-            if not created.isdisjoint(map(str, Path(path).parents)):  # Native code has made it.
-                entries[path] = None, copy
+        is_covered = journals and int(journals[0].name) == rounds
+        entries = file_journal.earliest_versions(journals if is_covered else ())
         own = {path for path in entries if not self._has_other_writers(path)}
         # A new folder with other files in it stays whole, since it may count as a finished export.
         mixed = [
@@ -150,7 +130,7 @@ class Rollback:
         aside = KeptFiles(self._folder.with_name("set_aside") / os.urandom(4).hex())
         for path in reversed(paths):
             self._stamp_file(path).unlink(missing_ok=True)
-            _take_back(Path(path), *entries[path], aside)
+            file_journal.take_back(Path(path), *entries[path], aside)
         for journal in reversed(journals):
             self._delete(journal)
         self.begin(rounds)
@@ -161,30 +141,6 @@ class Rollback:
                 f"later versions are in '{aside.folder}'"
             )
             process.worker().warn(Cost(text))
-
-
-def _take_back(path: Path, size: int | None, copy: Path, aside: KeptFiles) -> None:
-    """`size` is None for a path that did not exist. A large file has only grown, and no `copy`."""
-    if path.is_dir() and not path.is_symlink():
-        if size is None:
-            path.rmdir()
-        return
-    if size is not None and not os.path.lexists(copy):
-        if path.is_file() and path.stat().st_size > size:
-            aside.keep(path, may_link=False)
-            os.truncate(path, size)
-        return
-    if os.path.lexists(path):
-        aside.keep(path, is_truncated=size is not None)
-        if size is None or path.is_symlink() or copy.is_symlink():
-            path.unlink()
-    if size is not None:  # The file is written in place, since the script may hold it open.
-        path.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(copy, path, follow_symlinks=False)
-
-
-def _name_of(path: str) -> str:
-    return hashlib.blake2b(os.fsencode(path), digest_size=12).hexdigest()
 
 
 def stamp_of(path: str) -> str:

@@ -19,7 +19,7 @@ from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
-from teson.launch.runtime import native, notes, rollback, settings
+from teson.launch.runtime import block_journals, native, notes, rollback, settings
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.notices import (
     Accepted,
@@ -38,7 +38,7 @@ from teson.launch.runtime.process import (
 )
 from teson.launch.runtime.settings import describe_edits, source_digests
 from teson.launch.splitting import group as split_group
-from teson.launch.state.values import ValueReader, ValueWriter
+from teson.launch.state.values import ValueReader, ValueWriter, hash_text
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 from teson.launch.tensor.torch_calls import TorchCalls
@@ -100,6 +100,7 @@ class Quorum(Workers):
             )
         self.step = self._rounds = 0
         self.leads = self.has_leader = self.rehearses = self._has_ended = False
+        self._is_in_callback = False  # The native side cannot be called from within itself.
         self._lent: list[torch.Tensor] = []  # the tensors that are lent to the checkpoint writer
         self._logs = OpenLogs()
         self._appended: set[str] = set()  # the files with a warning about repeated appends
@@ -198,6 +199,8 @@ class Quorum(Workers):
         """An actor's calls are repeated from its journal, which has its own rules for files."""
         if rollback.current and self.has_witnesses:
             rollback.current.go_live(rounds)
+        if block_journals.current and not self._process.is_following:
+            block_journals.current.discard_all()
 
     def boundary(self, rounds: int) -> None:
         """The native side may save here, admit a replacement, or stop the run.
@@ -285,6 +288,37 @@ class Quorum(Workers):
         self._barrier()
         return self._run(round_, [0] * len(round_.items))
 
+    @contextmanager
+    def guard_in_loop(self, place: str) -> Iterator[bool]:
+        journals = block_journals.current
+        if self._is_in_callback or not journals:
+            yield self.leads
+            return
+        key = hash_text(f"{place} {journals.next_block(self._rounds)}")
+        self._barrier()
+        has_led = self.leads
+        self.has_leader = True
+        is_in_turn = self._library.teson_script_reach_guard(key)
+        self._refresh_status(repeats_block=True)
+        if not is_in_turn:
+            yield False
+            return
+        if self.leads and not has_led:
+            journals.take_back()
+            self._align_logs()
+
+        has_raised = True
+        try:
+            with journals.recording():
+                yield self.leads
+            has_raised = False
+        finally:
+            # After an exception the others wait on, since that exception may end this worker.
+            if not any(self.of_shards(has_raised)):
+                self._logs.flush(self._is_repeated)
+                self._library.teson_script_leave_guard(key)
+                journals.discard_earlier()
+
     def of_shards(self, value: T) -> list[T]:
         return self.sharding.group.barrier(value) if self.sharding else [value]
 
@@ -319,6 +353,8 @@ class Quorum(Workers):
         values = self._values()
         del self._round
         self._rounds += 1
+        if block_journals.current:
+            block_journals.current.discard()
         self._refresh_status()
         # `teson replay` stops here, before the script saves its results.
         if self.step == self.replayed_step:
@@ -389,7 +425,7 @@ class Quorum(Workers):
                 "only the script's main thread may call the job, or read sharded parameters"
             )
 
-    def _refresh_status(self) -> None:
+    def _refresh_status(self, repeats_block: bool = False) -> None:
         """Reads the step and this worker's role, which any native call may have changed.
 
         Call it after each such call, and before any code of the script runs. A new leader completes
@@ -403,7 +439,7 @@ class Quorum(Workers):
         self.rehearses = status.rehearses
         self._process.output.move_on(status.incarnation, self._rounds, self.leads)
         if writer.current and self.has_leader:
-            writer.current.set_leads(self.leads and not self.rehearses)
+            writer.current.set_leads(self.leads and not self.rehearses, repeats_block)
         for listener in self._process.leader_listeners if self.has_leader else ():
             listener(self.leads and not self.rehearses)
 
@@ -421,7 +457,11 @@ class Quorum(Workers):
         """Wraps a method of native.CALLBACKS."""
 
         def call(*arguments: Any) -> None:
-            if (answer := getattr(self, name)(*arguments)) is not None:
+            was_in_callback = self._is_in_callback
+            self._is_in_callback = True
+            answer = getattr(self, name)(*arguments)
+            self._is_in_callback = was_in_callback
+            if answer is not None:
                 self._library.teson_script_answer(answer, len(answer))
 
         return self._process.callback(call)

@@ -221,6 +221,13 @@ class Workers:
         """Runs a round of the kind `load`, which is neither logged nor part of a witness."""
         return [round_.compute(Item(number)) for number in range(len(round_.items))]
 
+    def guard_in_loop(self, place: str) -> AbstractContextManager[bool]:
+        """Surrounds a guarded block, and yields whether this worker is to run it.
+
+        The others wait for that worker, and one of them takes its place if it dies. A replica may
+        skip the guard at this `place`, but its shards must agree."""
+        return nullcontext(self.leads)
+
     def of_shards(self, value: T) -> list[T]:
         """All-gathers a JSON `value` within this replica. Every shard must make the call."""
         return [value]

@@ -1,4 +1,4 @@
-"""Takes back a write that the main process has died in, where no other worker waits for the block.
+"""Takes back a write that the main process has died in, in a guarded block of a loop.
 
 The write happens in place, as under plain `python`. While it lasts, the run's folder has a note of
 it and the file's earlier version, so that the next leader can restore that version.

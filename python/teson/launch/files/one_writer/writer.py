@@ -1,7 +1,7 @@
 """Decides what becomes of this worker's file changes in a guarded block.
 
 The main process changes the real files. A follower changes an overlay, in which it finds what it
-has written. In a loop nobody waits for the main process, so the follower keeps the overlay until
+has written. In a loop it may run a block beside the main process, and so keeps the overlay until
 the next round. Should that round make it the leader, its files land in the dead leader's place.
 """
 
@@ -142,24 +142,24 @@ class Writer:
         if was_on and self.is_in_block and not self._leads:
             self._divert(True)
 
-    def set_leads(self, leads: bool) -> None:
+    def set_leads(self, leads: bool, repeats_block: bool = False) -> None:
         """Takes the news of who leads. A new leader completes its predecessor's files.
 
         Raises OSError if it cannot, as the script's own write would."""
         is_new = leads and not self._leads
         self._leads = leads
         if is_new:
-            self._take_over()
+            self._take_over(repeats_block)
 
     @muted()
-    def _take_over(self) -> None:
+    def _take_over(self, repeats_block: bool) -> None:
         """Half-written files are taken back first, so that this worker's copies land on top. The
         earlier versions go last, since landing needs their sizes."""
         taken_back = self._unfinished.take_back()
         repeats.flush_shared()
         self._earlier.refresh()
         landed = [] if self._was_finished() else self._diversion.overlay.land()
-        for path in sorted(set(taken_back) - set(landed)):
+        for path in () if repeats_block else sorted(set(taken_back) - set(landed)):
             outcome = "has its earlier contents" if path.exists() else "is missing"
             text = f"the main process died while it wrote '{path}', so that file {outcome}"
             self._warn(NotChecked(text))

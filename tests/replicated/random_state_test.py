@@ -17,6 +17,7 @@ MESHES = [{}, {"replicas": 2}, {}, {"shards": 2}]
 @pytest.mark.parametrize("number", range(amount(2, 20)))
 def test_25_stops_and_kills_change_no_answer(case, spawn, faults, number):
     seed = f"{SEED} {number}"
+    print(f"seed {seed}")
     dice = random.Random(seed)
     plain = RandomActor(seed)
     actor = spawn(RandomActor, seed)

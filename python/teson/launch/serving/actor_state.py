@@ -87,6 +87,11 @@ class ActorState(UncomparedState):
         original = self.originals.of(value)
         return bool(original and original.role == Role.OPAQUE)
 
+    def is_filled(self, value: object) -> bool:
+        """Whether this is the actor, or data of its constructor, which a load fills in place."""
+        original = self.originals.of(value)
+        return bool(original and original.role == Role.FILLED)
+
     def is_stateful(self, value: object) -> bool:
         original = self.originals.of(value)
         return bool(original and original.role == Role.STATEFUL)

@@ -90,7 +90,7 @@ class ChangeWatch:
         return owner.value is self._instance or is_kept_container or holder.is_scripts_own()
 
     def _is_in_graph(self, holder: Holder) -> bool:
-        while holder.value is not self._instance:
+        while not self._state.is_filled(holder.value):
             if self._state.is_opaque(holder.value) or not holder.parent:
                 return False
             holder = holder.parent

@@ -41,6 +41,7 @@ class ActorOriginals(Originals):
     def __init__(self, actor: object, registry: StateRegistry, census: Census) -> None:
         super().__init__(registry)
         self.actor = actor
+        self._census = census
         self._kept = set(map(id, registry.objects.values()))
         for name, tensor in self.weights().items():
             self._add(tensor, ("@", name), Role.OPAQUE)
@@ -53,6 +54,11 @@ class ActorOriginals(Originals):
                 path = holder.path()
                 if all(type(key) in ATOMS for key in path):
                     self._add(holder.value, ("@", *map(repr, path)), Role.OPAQUE)
+
+    def reachable_data(self) -> list[object]:
+        """Returns the constructor's data that any code can still reach, as through a closure."""
+        data = (each.get() for each in self.by_name.values() if each.role != Role.OPAQUE)
+        return [each for each in data if each is not None and id(each) in self._census.holders]
 
     def follow(self, name: Name) -> object:
         """Returns the object to which these steps lead now, or None."""

@@ -41,6 +41,7 @@ class ActorWriter(GraphWriter):
         """Raises Unsavable."""
         self._variables = secrets.secret_variables()
         self.write(self._originals.actor)
+        self.write([each for each in self._originals.reachable_data() if id(each) not in self._ids])
 
     def check(self, value: object) -> None:
         """Raises Unsavable for a value, at a cost that does not grow with the originals."""

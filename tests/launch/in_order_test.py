@@ -3,8 +3,9 @@
 import json
 import re
 
+import on_device
 import pytest
-from launching import SCRIPTS, WAITING, launch, plain, sha_of
+from launching import LOOP, SCRIPTS, WAITING, launch, plain, sha_of
 
 pytestmark = pytest.mark.forks("torch")
 
@@ -27,6 +28,16 @@ def test_dependent_microbatches_are_computed_in_order(case):
     text = launch(case, "run", [SCRIPT, *CASES], replicas=2).text()
     assert_plain_result(case, text, CASES)
     assert "changes `meter.loss`, and the next one builds on that, so every worker must" in text
+
+
+@pytest.mark.soak
+def test_computing_in_order_changes_no_bit_on_a_device(case):
+    on_one = {"sets": ["train.device=cuda"], "env": on_device.environment()}
+    runs = [
+        launch(case, name, [LOOP, "out.json"], options=options, **on_one)
+        for name, options in [("divided", []), ("ordered", ["--in-order"])]
+    ]
+    assert sha_of(runs[0]) == sha_of(runs[1])
 
 
 @pytest.mark.soak

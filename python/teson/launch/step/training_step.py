@@ -172,6 +172,8 @@ class TrainingStep:
     def _pass_on(self, item: Item, total: torch.Tensor, results: list[bytes]) -> bytes:
         """The first wave brings the whole sum to the round, and the other waves add zeros."""
         assert item.gradient is not None
+        if item.is_first:
+            item.gradient.release()  # On a device, that may be the previous lane's buffer.
         if item.number < self._workers.shards // self._workers.split_degree:
             item.gradient.flat.copy_(total)
         elif item.is_first:

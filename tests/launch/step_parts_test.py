@@ -6,6 +6,7 @@ import math
 import operator
 import random
 import sys
+import types
 import weakref
 
 import pytest
@@ -261,3 +262,22 @@ def test_calls_at_any_depth_map_no_memory(launch_module, monkeypatch, tmp_path, 
     launch_module("command").run_on_large_stack([str(script)])
     # Under plain Python 3.11, each of the 1,000 calls at a chunk's end has a page fault.
     assert int(capsys.readouterr().out) < 500
+
+
+@pytest.mark.parametrize(("gigabytes", "expected"), [(80, []), (24, [1, 100_000_001])])
+def test_only_a_job_that_nearly_fills_its_gpu_shrinks_its_windows(
+    launch_module, torch, monkeypatch, gigabytes, expected
+):
+    """The state takes 16 GB a worker, and each element of a window 16 bytes."""
+    budgets, limits = launch_module("step.window_budget"), []
+    monkeypatch.setattr(budgets.gpu_memory, "capacity", lambda _: gigabytes * 10**9)
+    monkeypatch.setattr(budgets, "_peak_bytes", lambda _: 20 * 10**9)  # 90 % leaves 1.6 GB.
+    workers = launch_module("step.rounds").Workers()
+    workers.device, workers.shards = torch.device("cuda"), 8
+    sharding = types.SimpleNamespace(usual_window=125e6, steps=0, limit_windows=limits.append)
+    budget = budgets.WindowBudget(workers, sharding, given=None)
+    weights = [torch.empty(8 * 10**9, device="meta", requires_grad=True)]
+    for steps in range(4):
+        sharding.steps = steps
+        budget.before_step(weights)
+    assert limits == expected

@@ -121,7 +121,7 @@ struct PythonScript final : train::Script, train::LaneMemory {
   std::unique_ptr<train::Arrays> arrays;  ///< where the script's gradients are summed
   const TesonScript* calls = nullptr;
   std::unique_ptr<train::ShardExchange> exchange;          ///< with several shards
-  std::unique_ptr<train::ActivationExchange> activations;  ///< with a split model
+  std::unique_ptr<train::ActivationExchange> activations;  ///< with a split model or experts
   train::SavedState saved;
   Allocate allocate;
   Pieces lent;
@@ -185,7 +185,7 @@ TESON_EXPORT void teson_script_open_device(const cuda::TorchCalls* torch) {
           "(docs/guides/gpu.md)");
     }
   }
-  if (const train::Group& group = self.rank.split_group(); group.size() > 1) {
+  if (const train::Group& group = self.rank.activation_group(); group.size() > 1) {
     self.activations =
         self.or_exit([&] { return train::ActivationExchange::connect(group, *self.arrays); });
   }

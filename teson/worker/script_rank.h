@@ -34,8 +34,9 @@ class ScriptRank {
   /// can. Returns the state at which the script is to enter, or none for its start.
   Result<train::SavedState> join(const Parts& parts);
   const train::Group& group() const { return process_.links->group(); }
-  /// The ranks that compute the same items as this one.
-  const train::Group& split_group() const {
+  /// The ranks with which this one exchanges activations.
+  const train::Group& activation_group() const {
+    if (config().cluster.moves_tokens()) return group();
     const train::ReplicaMesh mesh = process_.links->mesh();
     return mesh.tensor().size() > 1 ? mesh.tensor() : mesh.context();
   }

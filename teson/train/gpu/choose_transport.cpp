@@ -44,7 +44,7 @@ Result<std::unique_ptr<Transport>> choose_transport(const cuda::Gpu& gpu, Arrays
       return nccl_transport(*api, gpu, peers, options);
     log_warning("nccl", "two workers share a GPU, which NCCL refuses; using host staging");
   }
-  return staged_transport(peers, arrays, pinned_elements);
+  return staged_transport(peers, arrays, pinned_elements, options);
 }
 
 }  // namespace teson::train

@@ -13,7 +13,8 @@ Result<std::unique_ptr<ActivationExchange>> ActivationExchange::connect(const Gr
   comm::Communicator& ranks = group.ranks();
   TransportOptions options;
   options.on_broken = [&ranks](const Error& error, int) { ranks.abort(error); };
-  exchange->sockets_ = socket_transport(ranks);
+  ++options.socket_tag;  // Experts share their ranks with a ShardExchange.
+  exchange->sockets_ = socket_transport(ranks, options);
   TESON_TRY(exchange->device_, arrays.connect(ranks, options));
   if (exchange->device_ && exchange->device_->is_asynchronous())
     exchange->watchdog_ = watch_transport(*exchange->device_, exchange->device_mutex_);

@@ -11,9 +11,9 @@
 
 namespace teson::train {
 
-/// Moves a script's activations between the ranks that compute one microbatch together. It has
-/// connections of its own, so no transfer waits for the weights that a ShardExchange prefetches.
-/// One thread. After an error the process ends.
+/// Moves a script's activations between the ranks that compute one microbatch together, or to the
+/// ranks that have their experts. It has transports of its own, so no transfer waits for the
+/// weights that a ShardExchange prefetches. One thread. After an error the process ends.
 class ActivationExchange {
  public:
   /// A collective of the group, which has several ranks. The arguments outlive it.

@@ -11,7 +11,8 @@ namespace {
 
 class SocketTransport final : public Transport {
  public:
-  explicit SocketTransport(comm::Communicator& communicator) : communicator_(communicator) {}
+  SocketTransport(comm::Communicator& communicator, std::uint32_t tag)
+      : communicator_(communicator), tag_(tag) {}
 
   std::string name() const override { return "sockets"; }
   Result<void> wait() override { return {}; }
@@ -22,22 +23,23 @@ class SocketTransport final : public Transport {
     // Small messages then share their system calls.
     communicator_.control().lock()->batch([&] {
       for (const auto& [data, peer] : exchange.receives)
-        works.push_back(communicator_.recv(std::as_writable_bytes(data), peer, tag));
+        works.push_back(communicator_.recv(std::as_writable_bytes(data), peer, tag_));
       for (const auto& [data, peer] : exchange.sends)
-        works.push_back(communicator_.send(std::as_bytes(data), peer, tag));
+        works.push_back(communicator_.send(std::as_bytes(data), peer, tag_));
     });
     return wait_all(works);
   }
 
  private:
-  static constexpr std::uint32_t tag = 19;
   comm::Communicator& communicator_;
+  std::uint32_t tag_;
 };
 
 }  // namespace
 
-std::unique_ptr<Transport> socket_transport(comm::Communicator& communicator) {
-  return std::make_unique<SocketTransport>(communicator);
+std::unique_ptr<Transport> socket_transport(comm::Communicator& communicator,
+                                            const TransportOptions& options) {
+  return std::make_unique<SocketTransport>(communicator, options.socket_tag);
 }
 
 }  // namespace teson::train

@@ -11,8 +11,9 @@ namespace {
 
 class StagedTransport final : public Transport {
  public:
-  StagedTransport(comm::Communicator& communicator, Arrays& arrays, std::size_t buffer_elements)
-      : sockets_(socket_transport(communicator)),
+  StagedTransport(comm::Communicator& communicator, Arrays& arrays, std::size_t buffer_elements,
+                  const TransportOptions& options)
+      : sockets_(socket_transport(communicator, options)),
         arrays_(arrays),
         ranks_(static_cast<std::size_t>(communicator.size())),
         chunk_elements_(buffer_elements / (2 * ranks_)),
@@ -77,8 +78,9 @@ class StagedTransport final : public Transport {
 }  // namespace
 
 std::unique_ptr<Transport> staged_transport(comm::Communicator& communicator, Arrays& arrays,
-                                            std::size_t buffer_elements) {
-  return std::make_unique<StagedTransport>(communicator, arrays, buffer_elements);
+                                            std::size_t buffer_elements,
+                                            const TransportOptions& options) {
+  return std::make_unique<StagedTransport>(communicator, arrays, buffer_elements, options);
 }
 
 }  // namespace teson::train

@@ -13,6 +13,7 @@ namespace teson::train {
 /// which are authenticated and can be encrypted. Every exchange blocks the host. All ranks pass the
 /// same size.
 std::unique_ptr<Transport> staged_transport(comm::Communicator& communicator, Arrays& arrays,
-                                            std::size_t buffer_elements);
+                                            std::size_t buffer_elements,
+                                            const TransportOptions& options = {});
 
 }  // namespace teson::train

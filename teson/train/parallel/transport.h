@@ -73,6 +73,8 @@ struct TransportOptions {
   std::function<bool(int peer)> talks_to = [](int) { return true; };
   /// Ranks on different hosts talk only if they have the same rail.
   int rail = 0;
+  /// Transports that use one communicator at the same time need different tags.
+  std::uint32_t socket_tag = 19;
   /// Is called regularly while connecting or aborting, on any thread.
   std::function<void()> on_progress = [] {};
   /// Is told of a failure that the communicator has not seen, and of a peer that may be its cause.

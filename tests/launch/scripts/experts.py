@@ -22,7 +22,9 @@ from teson.moe.dispatcher import Dispatcher
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "support/models"))
 import expert_models
 
-job, traffic = teson.join(), collections.Counter()
+job = teson.join()
+# The counts differ between workers. In a global, they would be state of the microbatches.
+Dispatcher.traffic = collections.Counter()
 STEPS = int(os.environ.get("STEPS", "3"))
 
 
@@ -33,13 +35,15 @@ def watch(cls, name, note):
 
 def note_gather(group, part, _):
     is_sliced = len(group.storages[part.number].owners) > 1
-    traffic["gathers"] += is_sliced and (group.in_wave or "training" in traffic)
+    is_counted = group.in_wave or "training" in Dispatcher.traffic
+    Dispatcher.traffic["gathers"] += is_sliced and is_counted
 
 
 def note_answer(dispatcher, request, peer, *_):
     """With KILL, one worker dies with its peer's tokens in hand, in a backward pass."""
-    traffic["answers"] += peer != dispatcher.rank
-    if os.environ.get("KILL") and traffic["answers"] > 20 and request.trained and dispatcher.rank:
+    Dispatcher.traffic["answers"] += peer != dispatcher.rank
+    is_due = Dispatcher.traffic["answers"] > 20
+    if os.environ.get("KILL") and is_due and request.trained and dispatcher.rank:
         try:
             pathlib.Path(os.environ["KILL"]).touch(exist_ok=False)
         except FileExistsError:
@@ -120,23 +124,23 @@ def run(name, *given):
             text = model.eval().generate(ids.to(job.device), max_new_tokens=1 + ids.numel() % 7)
             return text.tolist(), loss_of(average.eval(), ids, options).item()
 
-    traffic["gathers"] = 0
+    Dispatcher.traffic["gathers"] = 0
     for step in job.steps(range(STEPS)):
         found["losses"] += job.accumulate(train, rows_of(step), overlap="late" not in options)
         if step == 0 and "compared" in options:
-            gathers = traffic["gathers"]
+            gathers = Dispatcher.traffic["gathers"]
             found["error"] = job.once(lambda: gradient_error(model, name, options))
-            traffic["gathers"] = gathers
-        traffic["training"] = 1
+            Dispatcher.traffic["gathers"] = gathers
+        Dispatcher.traffic["training"] = 1
         found["losses"].append(float(torch.nn.utils.clip_grad_norm_(trained, 1.0)))
         optimizer.step()
         optimizer.zero_grad()
         with torch.no_grad():
             for mean, weight in zip(average.parameters(), model.parameters()):
                 mean.lerp_(weight, 0.5)
-        del traffic["training"]
+        del Dispatcher.traffic["training"]
     found["evaluated"] = job.map(evaluate, rows_of(STEPS)[:3])
-    seen = job.once(lambda: dict(traffic))
+    seen = job.once(lambda: dict(Dispatcher.traffic))
     sha = hashlib.sha256()
     for tensor in (*model.state_dict().values(), *average.state_dict().values()):
         sha.update(tensor.float().cpu().numpy().tobytes())

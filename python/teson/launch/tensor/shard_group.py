@@ -262,6 +262,15 @@ class ShardGroup:
             self._native.teson_script_wait_for_transfers(is_training)
             transfers.complete()
 
+    def exchange_activations(self, transfers: Transfers) -> None:
+        """Runs `transfers` beside any others, in the order of the computation."""
+        self._native.teson_script_exchange_activations(*transfers.calls())
+        transfers.complete()
+
+    def wait_for_activations(self) -> None:
+        """Ends the process if such a transfer has failed on the device, and so left garbage."""
+        self._native.teson_script_wait_for_activations()
+
     def _negotiate(
         self, parts: Sequence[StorageRef], is_done: bool, value: Any
     ) -> tuple[Gathered, Agreement]:

@@ -1,7 +1,7 @@
 """Implements expert parallelism for a script's MoE layers.
 
-Workers exchange tokens in a negotiation (see shard_group.py), once each worker has either reached a
-layer of experts or finished its item. The workers need not be at the same layer.
+Workers agree on their tokens in a negotiation (shard_group.py), once each worker has either
+reached a layer of experts or finished its item. The workers need not be at the same layer.
 """
 
 from __future__ import annotations
@@ -67,7 +67,11 @@ class ShardedDispatcher(Dispatcher):
         workers have computed. If not, trained experts are gathered instead."""
         self._takes_gradients = takes_gradients
         experts.current.dispatcher = self
-        yield
+        try:
+            yield
+        finally:  # If a transfer has failed, that is the cause of any error in the item.
+            if self._layers:
+                self._shard_group.wait_for_activations()
         experts.current.dispatcher = None
 
     def add(self, layer: Any) -> None:
@@ -104,7 +108,7 @@ class ShardedDispatcher(Dispatcher):
         return self._shard_group.wait_for_experts(request)
 
     def _start(self, transfers: Transfers) -> None:
-        self._shard_group.start(transfers)
+        self._shard_group.exchange_activations(transfers)
 
     def _finish(self) -> None:
-        self._shard_group.finish()
+        """Whatever follows `_start` is ordered after its transfers."""

@@ -198,7 +198,7 @@ assert recorded["weights_sha256"] == plain["weights_sha256"]
     assert trace.find(name="data loading") and not trace.find(name="aten::randint")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.forks("torch")
 def test_an_exported_python_model_is_recorded(case):
     _, trace = profiled(case, on_compiler.job("nanogpt"))
@@ -206,7 +206,7 @@ def test_an_exported_python_model_is_recorded(case):
     assert any(name.startswith("blocks.1") for name in trace.calls_by_module(cat="backward"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_module_in_cpp_is_recorded(case):
     program = TESON.absolute().with_name("example_own_model")
     if not program.exists():

@@ -31,12 +31,18 @@ MARKERS = [
 
 
 # Stable tests of slow files, which only the soak runs.
-SOAK = """device_test.a_wrong_kernel device_test.packed_microbatches device_test.the_all_reduce
-health_test.a_driver_that_hangs kubernetes_test.a_job_in_a_queue kubernetes_test.a_namespace_admin
-kubernetes_test.the_controller_outlives many_hosts_test.a_run_keeps many_hosts_test.a_sick_machine
-plan_test.workers_send python_test.a_function python_test.a_llama python_test.a_worker_that_hangs
-same_bits_test.a_graph_without same_bits_test.what_a_group_shares slurm_test.a_corpus
-slurm_test.a_run_ slurm_test.an_allocation slurm_test.every_worker slurm_test.nodes_need_not"""
+SOAK = """device_test.a_deep_pass device_test.a_module_in_cpp device_test.a_wrong_kernel
+device_test.every_stream device_test.packed_microbatches device_test.the_all_reduce
+device_test.workers_that_share health_test.a_driver_that_hangs kubernetes_test.a_job_in_a_queue
+kubernetes_test.a_namespace_admin kubernetes_test.the_controller_outlives
+kubernetes_test.what_fails many_hosts_test.a_run_keeps many_hosts_test.a_sick_machine
+many_hosts_test.certificates many_hosts_test.machines_need_not many_hosts_test.without_one
+plan_test.workers_send python_test.a_function python_test.a_llama
+python_test.a_model_that_guesses python_test.a_script_trains python_test.a_worker_that_hangs
+python_test.what_a_module same_bits_test.a_graph_without same_bits_test.every_phase
+same_bits_test.other_optimizers same_bits_test.three_kills same_bits_test.what_a_group_shares
+slurm_test.a_corpus slurm_test.a_run_ slurm_test.an_allocation slurm_test.every_worker
+slurm_test.nodes_need_not"""
 
 
 class HarnessModule(pytest.Module):

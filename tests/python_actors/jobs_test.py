@@ -275,7 +275,7 @@ def test_an_agent_of_another_version_is_named(programs):
     assert not processes(programs.case)
 
 
-@slow
+@pytest.mark.soak
 def test_too_few_hosts_end_the_wait(programs):
     programs.run('ProcessJob({"hosts": 2}).state()')
     (name,) = (folder.name for folder in programs.allocations())

@@ -55,7 +55,7 @@ def test_lora_has_one_hash_alone_and_sharded_with_a_kill(case):
     assert_one_hash(case, "lora", apart=True)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_two_shards_of_the_test_device_have_the_gradient_of_pytorch(case):
     run = one_step(case, "llama", ["train.device=cuda"], shards=2, env=on_device.environment())
     assert route_of(run) == "compiler"

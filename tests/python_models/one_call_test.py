@@ -44,7 +44,7 @@ def test_a_data_set_trains_as_in_plain_pytorch_debugged_resumed_and_sharded(case
     succeeds(case, MODEL_FILES / "one_call_job.py")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_batches_of_every_form_give_the_loss_of_plain_pytorch(case):
     succeeds(case, MODEL_FILES / "task_checks.py", "torch")
 

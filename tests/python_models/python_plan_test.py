@@ -52,7 +52,7 @@ def test_the_plan_has_the_peak_of_the_test_device(case):
     assert abs(plan["device_peak_bytes"] / peak - 1) < 0.02
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_job_too_large_for_its_gpus_is_refused_with_a_layout_that_trains(case):
     # The training state alone takes 134 MB unsharded.
     sets = model("Residual") + on_device.mesh(2, 1) + ["train.memory_budget=150e6"]

@@ -1,4 +1,4 @@
-"""A replicated actor trains with context parallelism."""
+"""A replicated actor trains with context or tensor parallelism."""
 
 import pytest
 import torch
@@ -8,11 +8,12 @@ from preparing import need
 
 
 @pytest.mark.soak
-def test_a_split_learner_has_the_weights_of_plain_python(case, spawn):
+@pytest.mark.parametrize("kind", ["context", "tensor"])
+def test_a_split_learner_has_the_weights_of_plain_python(case, spawn, kind):
     need("transformers")
     rows = [torch.arange(first, first + 11)[None] for first in (0, 7, 20)]
     plain = LongLearner()
-    learner = spawn(LongLearner, options=["--context-parallel=2"])
+    learner = spawn(LongLearner, options=[f"--{kind}-parallel=2"])
     assert call(learner.update, rows) == pytest.approx(plain.update(rows), abs=1e-5)
 
     labels = rows[0].clone()

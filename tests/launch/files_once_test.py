@@ -213,6 +213,25 @@ def test_a_save_that_has_died_with_the_main_process_fails_the_run_unless_it_is_m
     assert (case.folder / name.format(5)).exists()
 
 
+@pytest.mark.soak
+def test_a_rollback_does_not_empty_a_large_file_that_is_not_written_again(case):
+    (case.folder / "a.py").write_text(
+        LOOP
+        + """
+for step in job.steps(range(1, 7)):
+    train()
+    if rank == 0 and step in (1, 4) and not os.path.exists("died"):
+        torch.save(torch.full([1 << 20], step), "best.pt")
+    if step == 5 and not os.path.exists("died"):
+        os.mknod("died")
+        os.kill(os.getpid(), 9)
+print("best is of step", int(torch.load("best.pt")[0]))
+"""
+    )
+    run = launch(case, "run", ["a.py"], sets=["checkpoint.every=3"])
+    assert "best is of step 4" in run.text(), run.text()
+
+
 @pytest.fixture
 def with_h5py(monkeypatch):
     """Returns the variables with which a script finds h5py, which nothing else needs."""

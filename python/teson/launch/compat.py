@@ -192,6 +192,13 @@ PRETRAINED = Dependency(
         "transformers.tokenization_utils_base:PreTrainedTokenizerBase": _SAVING,
     },
 )
+PRECISE_TENSORS = Dependency(
+    "transformers",
+    "5.3 to 5.27",
+    {"transformers.modeling_utils:PreTrainedModel": "_keep_in_fp32_modules_strict"},
+    without="a replicated actor's pulls and exports may round a router's bias",
+    since="5.3",
+)
 TRAINER = PRETRAINED._replace(
     names={
         "transformers.trainer": "CallbackHandler= DEFAULT_PROGRESS_CALLBACK= skip_first_batches=",

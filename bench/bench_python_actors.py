@@ -16,7 +16,8 @@ import statistics
 import sys
 import tempfile
 import time
-from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING or "monarch" not in sys.argv:
     sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "build/release/python"))

@@ -14,8 +14,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "build/release/python"))
 import torch

@@ -24,7 +24,7 @@ ARG TESON_TORCH_INDEX
 ARG PYTHON
 # Our own environment gets the releases that tools/setup installs for the tests.
 RUN cd /opt/teson && export PIP_NO_CACHE_DIR=1 && ./get-torch $PYTHON && \
-    if [ -n "$PYTHON" ]; then libraries=trl; else libraries="transformers==5.27.1 peft==0.22.0 trl==1.20.0"; fi && \
+    if [ -n "$PYTHON" ]; then libraries=trl; else libraries="transformers==5.27.1 peft==0.22.0 trl==1.21.1"; fi && \
     ${PYTHON:-venv/bin/python} -m pip install -r python/teson/training/prepare/requirements.txt -r python/teson/training/hf/requirements.txt $libraries && \
     rm -r get-torch torch_wheel.py python torch
 

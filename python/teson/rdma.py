@@ -9,8 +9,8 @@ from __future__ import annotations
 import collections
 import itertools
 import threading
-from collections.abc import Iterable
-from typing import Any, Callable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import numpy
 

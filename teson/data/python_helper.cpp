@@ -89,7 +89,7 @@ Failure PythonHelper::ended_early() {
                 "(data.chat_template)");
   }
   return fail(ErrorKind::failed,
-              "the child process '{}' ended with {} {}; check that it is Python 3.9 or "
+              "the child process '{}' ended with {} {}; check that it is Python 3.11 or "
               "newer and that memory is free, then run the command again",
               python_, WIFSIGNALED(status) ? "signal" : "status",
               WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status));

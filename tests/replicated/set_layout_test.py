@@ -25,7 +25,7 @@ def test_restored_sets_go_on_as_plain_ones():
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("minor", range(9, 15))
+@pytest.mark.parametrize("minor", range(11, 16))
 def test_the_same_under_the_pythons_of_pyenv(minor):
     root = pathlib.Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
     pythons = sorted(root.glob(f"versions/3.{minor}.*[0-9]/bin/python"))

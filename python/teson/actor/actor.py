@@ -8,8 +8,8 @@ import dataclasses
 import functools
 import inspect
 import logging
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Callable, NamedTuple, overload
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
 
 from . import services
 from .actor_mesh import ActorMesh, Endpoint, P, R, agents
@@ -18,7 +18,7 @@ from .shape import Point
 from .unsupported import Explained, missing
 
 if TYPE_CHECKING:
-    from typing_extensions import Concatenate, Self
+    from typing import Concatenate, Self
 
 
 class Actor:

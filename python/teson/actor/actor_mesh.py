@@ -6,9 +6,8 @@ import dataclasses
 import functools
 import pickle
 import random
-import sys
-from collections.abc import Iterator, Sequence
-from typing import Any, Callable, ClassVar, Generic, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, ClassVar, Generic, ParamSpec, TypeVar
 
 from . import native, services
 from .errors import ActorError, SupervisionError
@@ -16,11 +15,6 @@ from .future import Failed, Future, Replies, in_thread
 from .message import encode_call
 from .shape import Mesh, Region, ValueMesh
 from .unsupported import missing
-
-if sys.version_info >= (3, 10):
-    from typing import ParamSpec
-else:
-    from typing_extensions import ParamSpec
 
 P = ParamSpec("P")
 R = TypeVar("R")

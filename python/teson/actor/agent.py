@@ -5,7 +5,8 @@ This class is unrelated to the C++ agent of a host (`teson host`), which starts 
 
 from __future__ import annotations
 
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from . import native, services
 from .actor import Actor, ActorInstance, concurrent_endpoint, endpoint

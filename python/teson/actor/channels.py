@@ -9,8 +9,8 @@ import dataclasses
 import functools
 import queue
 import weakref
-from collections.abc import Generator, Iterable
-from typing import Any, Callable, Generic, TypeVar
+from collections.abc import Callable, Generator, Iterable
+from typing import Any, Generic, TypeVar
 
 from . import message, ports, services
 from .actor_mesh import Endpoint

@@ -14,7 +14,8 @@ import dataclasses
 import itertools
 import os
 import sys
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from . import native, services, startup
 from .actor import Actor, concurrent_endpoint, endpoint

@@ -9,8 +9,8 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Generator
-from typing import Any, Callable, Generic, NamedTuple, TypeVar
+from collections.abc import Callable, Generator
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from teson.common.encoding.arrays import MEMORY
 

@@ -11,8 +11,8 @@ import os
 import queue
 import threading
 import traceback
-from collections.abc import Coroutine
-from typing import Any, Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from teson.common.encoding.arrays import MEMORY, Message
 

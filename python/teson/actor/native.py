@@ -9,8 +9,9 @@ from __future__ import annotations
 import ctypes
 import json
 import pathlib
+from collections.abc import Callable
 from ctypes import c_bool, c_char_p, c_double, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
-from typing import Any, Callable
+from typing import Any
 
 PACKAGE = pathlib.Path(__file__).absolute().parent.parent
 # Python runs signal handlers only between calls, so no native call waits longer than this.

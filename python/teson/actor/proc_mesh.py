@@ -13,8 +13,8 @@ import inspect
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
-from typing import Callable, NamedTuple, TypeVar, cast
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, TypeVar, cast
 
 from teson.wiring import higher
 

@@ -19,7 +19,8 @@ import sys
 import threading
 import time
 import traceback
-from typing import Any, Callable, cast
+from collections.abc import Callable
+from typing import Any, cast
 
 from . import hosting, message, native, services, startup
 from .actor import Actor, ActorInstance, Context, running

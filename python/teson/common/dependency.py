@@ -8,10 +8,10 @@ import importlib
 import inspect
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Callable, NamedTuple
+from typing import Any, NamedTuple
 
 # This is a library's own function, as a wrapper gets it. Its signature varies between versions, so
 # wrappers pass on the arguments that they do not read, and annotate those as `object`.

@@ -6,9 +6,10 @@ import gc
 import importlib.abc
 import importlib.util
 import sys
+from collections.abc import Callable
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, Callable
+from typing import Any
 
 # At the default, garbage collection takes a seventh of the time to import torch and transformers.
 _IMPORT_GC_THRESHOLD = 200_000

@@ -13,7 +13,8 @@ import runpy
 import signal
 import sys
 import traceback
-from typing import Any, Callable, NoReturn
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 from teson.program import LIBRARY
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from teson.actor import HostMesh, native, process, services, this_proc
 from teson.actor.actor_mesh import controller

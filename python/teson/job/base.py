@@ -6,8 +6,8 @@ import copy
 import os
 import secrets
 import time
-from collections.abc import Mapping
-from typing import Any, Callable, TypeVar, cast
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast
 
 from teson.actor import HostMesh, services
 from teson.actor.actor_mesh import agents

@@ -8,7 +8,8 @@ import os
 import re
 import shlex
 import subprocess
-from typing import Callable, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 from .launcher import Launcher
 from .variables import without_secrets

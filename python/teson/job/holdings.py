@@ -14,7 +14,7 @@ import os
 import pathlib
 import threading
 from collections.abc import Iterator
-from typing import NamedTuple, Union
+from typing import NamedTuple
 
 from teson.actor import HostMesh, process, services, this_host, this_proc
 from teson.actor.actor_mesh import controller
@@ -52,7 +52,7 @@ class _Lease:
         return HostMesh(Region(self.indices().start, (("hosts", len(self.indices()), 1),)), None)
 
 
-_Holding = Union[Allocation, _Lease]
+_Holding = Allocation | _Lease
 _lock = threading.RLock()
 _holdings: dict[str, _Holding | None] = {}  # by key; None after a kill
 _allocations: dict[str, Allocation] = {}  # by folder

@@ -4,9 +4,9 @@ The manual is docs/guides/launch.md. docs/internals/launch.md follows a step thr
 """
 
 from os import PathLike
-from typing import Any, Union
+from typing import Any
 
-FilePath = Union[str, PathLike[str]]
+FilePath = str | PathLike[str]
 # A StateDict is what a checkpoint holds of one object. The keys are part of the stored format.
 StateDict = dict[str, Any]
 NamedObjects = dict[str, Any]  # live objects of the script, under names that all workers share

@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import traceback
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Callable, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from teson.common.encoding import codec, names
 

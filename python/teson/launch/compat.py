@@ -25,7 +25,7 @@ class Dependency(dependency.Dependency):
 
 PYTHON = Dependency(
     "Python",
-    "3.9 to 3.13",
+    "3.11 to 3.15",
     {
         "sys": "_getframe _current_frames",
         "builtins": "open=",
@@ -47,7 +47,6 @@ PYTHON = Dependency(
 )
 BZ2 = PYTHON._replace(names={"bz2": "_builtin_open="})  # A Python may be built without it.
 SQLITE = PYTHON._replace(names={"sqlite3": "connect="})
-OLD_PATHLIB = "_normal_accessor"  # Python 3.11 has dropped this object.
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 H5PY = Dependency("h5py", "3", {"h5py:File": "__init__="})
 PYARROW = Dependency("pyarrow", "27", {"pyarrow.parquet:ParquetWriter": "__init__="})

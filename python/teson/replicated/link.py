@@ -11,10 +11,10 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import answer_challenge, deliver_challenge
-from typing import Any, Callable, NamedTuple
+from typing import Any, NamedTuple
 
 from teson.actor.message.script import Program
 

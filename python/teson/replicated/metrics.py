@@ -12,9 +12,9 @@ import json
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Callable, SupportsFloat
+from typing import Any, SupportsFloat
 
 from teson.actor import native
 

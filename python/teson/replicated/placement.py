@@ -14,7 +14,8 @@ import dataclasses
 import ipaddress
 import re
 import time
-from typing import Any, Callable, NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
 
 from teson.actor import (
     Actor,

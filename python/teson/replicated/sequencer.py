@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError
-from typing import Callable, NamedTuple
+from typing import NamedTuple
 
 from teson.actor import SupervisionError, services
 from teson.common.encoding import codec

@@ -7,8 +7,9 @@ import fcntl
 import itertools
 import subprocess
 import threading
+from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Callable
+from typing import IO
 
 from teson.actor import services
 from teson.actor.proc_mesh import result_of

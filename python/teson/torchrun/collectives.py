@@ -9,9 +9,9 @@ import pickle
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.dependency import Original
 from teson.torchrun import messages, patches

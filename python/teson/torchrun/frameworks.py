@@ -11,8 +11,9 @@ import functools
 import inspect
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.dependency import Original
 from teson.common.file_events import muted

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, TypedDict
 
 
-class Verdict(str, enum.Enum):
+class Verdict(enum.StrEnum):
     """The result of the resume check. A rank with a wrong resume is killed, and never told."""
 
     PENDING = "pending"
@@ -21,7 +21,7 @@ class Verdict(str, enum.Enum):
     NEW_RUN = "new_run"  # The repeated command is other work, so there was nothing to resume.
 
 
-class Topic(str, enum.Enum):
+class Topic(enum.StrEnum):
     """Why the job may go on after a warning, as job::Topic. Anything else has to stop the job."""
 
     COST = "cost"
@@ -37,7 +37,7 @@ class Stuck(enum.IntEnum):
     IN_PASS = 2
 
 
-class FailureKind(str, enum.Enum):
+class FailureKind(enum.StrEnum):
     """The kinds of RankFailure::Kind in failures.h that a rank or its node can tell."""
 
     EXCEPTION = "exception"

@@ -161,7 +161,7 @@ DEEPSPEED = Dependency(
 )
 PYTHON = Dependency(
     "Python",
-    "3.9 to 3.13",
+    "3.11 to 3.15",
     {
         "sys": "excepthook= _getframe _current_frames",
         "threading": "_DummyThread",

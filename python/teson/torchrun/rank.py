@@ -10,8 +10,9 @@ import functools
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from types import ModuleType, TracebackType
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.dependency import Original
 from teson.common.imports import AfterImport

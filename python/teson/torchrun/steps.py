@@ -16,8 +16,9 @@ import struct
 import time
 import traceback
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any
 
 from teson.common.dependency import Original
 from teson.torchrun import messages, patches, sampling

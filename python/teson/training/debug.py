@@ -16,10 +16,10 @@ import subprocess
 import sys
 import time
 from bdb import BdbQuit
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from subprocess import DEVNULL, PIPE
 from types import FrameType
-from typing import Any, Callable
+from typing import Any
 
 import torch
 

@@ -5,6 +5,7 @@ import contextlib
 import copy
 import io
 import json
+import multiprocessing
 import os
 import pathlib
 import random
@@ -272,7 +273,7 @@ def the_undo_log_bears_threads_and_ends_for_forks():
     files = [pathlib.Path(f"old{number}") for number in range(300)]
     for file in files:
         file.touch()
-    with ProcessPoolExecutor(1) as forks:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as forks:
         with undo_log.recording(log), ThreadPoolExecutor(8) as threads:
             forks.submit(os.mkdir, "early").result()
             assert os.listdir(log)

@@ -7,6 +7,7 @@ import sys
 import torch
 import transformers
 
+torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
 out, *options = sys.argv[1:]
 transformers.set_seed(3)
 ids = torch.randint(1, 50, (150, 12))

@@ -6,6 +6,8 @@ import torch
 import transformers
 from tiny_trainer import make
 
+torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
+
 
 class Masking:
     shown = 1

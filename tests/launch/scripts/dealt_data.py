@@ -11,6 +11,7 @@ import sys
 import torch
 import transformers
 
+torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
 kinds = set(sys.argv[1:])
 meter = {"ids": 0, "passes": 0}
 tally = os.open(f"loads.{os.getpid()}", os.O_WRONLY | os.O_CREAT)

@@ -14,6 +14,7 @@ import torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader
 
+torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
 SIZE = 48
 LARGE = 300_001  # The census reads only a sample of an array with so many elements.
 progress = types.SimpleNamespace(step=0)

@@ -13,6 +13,7 @@ from accelerate.utils import send_to_device
 from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader
 
+torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
 kinds = [each for each in sys.argv[1:] if each != "plain"]
 is_plain = "plain" in sys.argv
 SIZE = 48

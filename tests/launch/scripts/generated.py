@@ -53,6 +53,7 @@ def counter():
     return advance
 """
 MAIN = """
+torch.multiprocessing.set_start_method("fork", force=True)
 job = teson.join()
 torch.manual_seed(0), random.seed(0), numpy.random.seed(0)
 rows, outputs, clock = torch.randn(24, 4), [], dict(step=0)

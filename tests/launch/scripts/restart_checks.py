@@ -22,6 +22,7 @@ TRAINER = pathlib.Path(__file__).absolute().with_name("stateful_trainer.py")
 LOOP = """
 import itertools, random, time, torch, teson
 from torch.utils.data import DataLoader, Dataset, IterableDataset
+torch.multiprocessing.set_start_method("fork", force=True)
 job = teson.join()
 torch.manual_seed(0), random.seed(0)
 rows = torch.randn(64)

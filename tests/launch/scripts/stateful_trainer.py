@@ -10,6 +10,7 @@ import torch
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
+torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
 kinds = sys.argv[1:]
 transformers.set_seed(1)
 words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(n): n for n in range(20)}, "2"))

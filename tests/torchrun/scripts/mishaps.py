@@ -27,7 +27,7 @@ import teson
 
 plan = SimpleNamespace(**json.loads(sys.argv[1]))
 rank = int(os.environ["RANK"])
-forks = multiprocessing.get_context("fork")
+multiprocessing.set_start_method("fork")
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
@@ -36,7 +36,7 @@ def connect():
 
 
 def exit_code_of(target, *arguments, terminates=False):
-    child = forks.Process(target=target, args=arguments)
+    child = multiprocessing.Process(target=target, args=arguments)
     child.start()
     if terminates:
         child.terminate()
@@ -51,7 +51,7 @@ class Habits:
         assert exit_code_of(sum, range(10**13), terminates=True) == -signal.SIGTERM
 
     def ends_a_pool():
-        with forks.Pool(1) as pool:
+        with multiprocessing.Pool(1) as pool:
             assert pool.apply(abs, [-1]) == 1
             pool.apply_async(time.sleep, [3600])
 

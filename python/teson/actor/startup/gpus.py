@@ -11,8 +11,8 @@ import json
 import os
 import pathlib
 import sys
-from collections.abc import Mapping, MutableMapping, Sequence
-from typing import Any, Callable, NamedTuple
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from typing import Any, NamedTuple
 
 from .. import services
 from ..ownership import Address, Place

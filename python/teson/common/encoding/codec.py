@@ -21,8 +21,8 @@ import itertools
 import pathlib
 import struct
 import sys
-from collections.abc import Iterable
-from typing import Any, Callable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from . import arrays, names
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from typing import Callable, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 # A proc imports the main script under this name, so the code under a `__main__` guard does not run.
 # multiprocessing uses the same name, so an actor's DataLoader workers find the script's classes.

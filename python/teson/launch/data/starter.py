@@ -6,7 +6,8 @@ A *cursor* is a `state_dict` of the loader or its data set, which says how far a
 from __future__ import annotations
 
 import weakref
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from teson.launch import StateDict
 from teson.launch.compat import Original

@@ -8,12 +8,11 @@ Code that only needs to observe changes uses common/file_events.py.
 from __future__ import annotations
 
 import os
-import pathlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from teson.launch.compat import OLD_PATHLIB, PYTHON, Original
+from teson.launch.compat import PYTHON, Original
 
 _CHANGES = "shutil:rmtree os:remove os:unlink os:rmdir os:link os:symlink os:rename os:replace"
 
@@ -37,8 +36,6 @@ def intercepting(
 @contextmanager
 def patching(wrappers: Mapping[str, Original]) -> Iterator[None]:
     """Wraps functions by "module:name", and updates the standard library's references to them."""
-    # Before Python 3.11, pathlib calls the functions through this object.
-    accessor = getattr(pathlib, OLD_PATHLIB, None)
     with ExitStack() as stack:
         for path, wrapper in wrappers.items():
             original = PYTHON.original(path)
@@ -47,10 +44,6 @@ def patching(wrappers: Mapping[str, Original]) -> Iterator[None]:
             if original in os.supports_follow_symlinks:  # `shutil.copystat` looks there.
                 os.supports_follow_symlinks.add(patched)
                 stack.callback(os.supports_follow_symlinks.discard, patched)
-            for name in dir(accessor) if accessor else ():
-                if getattr(accessor, name) is original:
-                    setattr(accessor, name, patched)
-                    stack.callback(setattr, accessor, name, original)
         yield
 
 

@@ -11,7 +11,8 @@ import io
 import mmap
 import os
 import weakref
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from teson.common.file_events import muted
 

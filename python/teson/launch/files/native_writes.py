@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from teson.common.file_events import Change, FileEvent, announce
 from teson.launch import FilePath

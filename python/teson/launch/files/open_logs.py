@@ -13,10 +13,10 @@ import logging
 import os
 import tempfile
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import IO, Any, Callable, TextIO
+from typing import IO, Any, TextIO
 
 from teson.common.file_events import muted
 from teson.launch.compat import Original

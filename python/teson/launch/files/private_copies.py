@@ -13,9 +13,8 @@ import os
 import shutil
 import tempfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Callable
 
 from teson.common.file_events import muted
 from teson.launch import FilePath

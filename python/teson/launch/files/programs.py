@@ -10,10 +10,10 @@ from __future__ import annotations
 import hashlib
 import subprocess
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Callable, NamedTuple
+from typing import Any, NamedTuple
 
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON, Original

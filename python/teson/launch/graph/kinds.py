@@ -16,7 +16,8 @@ import queue
 import random
 import threading
 import types
-from typing import Any, Callable, NamedTuple, TypeVar
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
 
 import numpy
 import torch

@@ -7,8 +7,8 @@ import dataclasses
 import enum
 import pathlib
 import weakref
-from collections.abc import Hashable, Iterable, Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import Any
 
 import numpy
 import torch

@@ -13,8 +13,8 @@ import io
 import os
 import pickle
 import types
-from collections.abc import Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import numpy
 import torch

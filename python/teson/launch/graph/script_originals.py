@@ -9,8 +9,8 @@ import pathlib
 import sys
 import types
 import weakref
-from collections.abc import Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 

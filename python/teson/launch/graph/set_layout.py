@@ -18,10 +18,8 @@ import sysconfig
 from collections.abc import Set
 from typing import NamedTuple
 
-_RELEASES = (
-    (3, 9),
-    (3, 14),
-)  # the first and the last that tests/replicated/set_layout_test.py passes
+# the first and the last that tests/replicated/set_layout_test.py passes
+_RELEASES = (3, 11), (3, 15)
 _SMALL_SLOTS = 8  # A table of this size lies within the object.
 _SLOT_BYTES = 16  # the address of an element, and its hash
 _REMOVED_HASH = -1

@@ -9,7 +9,8 @@ import functools
 import io
 import pickle
 import types
-from typing import Any, Callable, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import numpy
 import torch

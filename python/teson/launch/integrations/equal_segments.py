@@ -9,8 +9,8 @@ A reused segment skips that run where copies of the first run's results will do.
 from __future__ import annotations
 
 import operator
-from collections.abc import Hashable, Sequence
-from typing import Any, Callable
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
 
 import torch
 from torch._subclasses import FakeTensor

@@ -6,9 +6,9 @@ import os
 import pathlib
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Callable
+from typing import Any
 
 from teson.launch import FilePath, current
 from teson.launch.runtime.rollback import STAGING

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from types import ModuleType
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.imports import AfterImport
 from teson.launch.compat import BITSANDBYTES, CAUSAL_LOSS, TRITON, Original

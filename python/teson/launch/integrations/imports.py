@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import importlib
 import random
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from teson.common.dependency import Original
 from teson.common.file_events import muted

@@ -14,9 +14,9 @@ import copy
 import enum
 import functools
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from types import FrameType, ModuleType
-from typing import Any, Callable, NamedTuple
+from typing import Any, NamedTuple
 
 from teson.launch.runtime.analysis import tolerating_errors
 from teson.launch.runtime.call_site import location

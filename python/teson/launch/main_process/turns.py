@@ -7,9 +7,9 @@ import enum
 import socket
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any
 
 from teson.launch.files.one_writer import writer
 from teson.launch.files.one_writer.diversion import Timing

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pathlib
+from collections.abc import Callable
 from contextlib import AbstractContextManager, closing
 from types import FrameType
-from typing import Callable
 
 from teson.launch import compat
 from teson.launch.runtime import process, randomness

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Callable
 
 from teson.common.file_events import FileEvent, muted
 from teson.common.kept_files import KeptFiles, files_in

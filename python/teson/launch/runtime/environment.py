@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import functools
 import os
-from typing import Optional
 
 from teson.launch.compat import PYTHON, Original
 
 from .call_site import is_scripts_call
 
-Variables = dict[str, Optional[str]]  # A removed variable has None.
+Variables = dict[str, str | None]  # A removed variable has None.
 _names: set[str] = set()
 
 

@@ -9,13 +9,12 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Optional
 
 from teson.common.file_events import Change, FileEvent
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles
 
 # By path: the size, or None if the path did not exist, and the place of a small file's copy.
-Versions = dict[str, tuple[Optional[int], Path]]
+Versions = dict[str, tuple[int | None, Path]]
 
 
 def keep(journal: Path, event: FileEvent) -> list[str]:

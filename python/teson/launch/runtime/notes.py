@@ -9,9 +9,9 @@ import itertools
 import json
 import pathlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import IO, Callable, TypeVar
+from typing import IO, TypeVar
 
 from teson.common.replacing import replacing
 

@@ -14,8 +14,9 @@ import subprocess
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, Callable, NoReturn
+from typing import Any, NoReturn
 
 from teson.common.imports import collect_garbage_rarely
 from teson.common.library import serve_stacks

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Callable
 
 from teson.common.file_events import FileEvent, muted
 from teson.common.kept_files import KeptFiles

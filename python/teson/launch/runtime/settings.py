@@ -14,9 +14,9 @@ import pathlib
 import re
 import sys
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
-from typing import Any, Callable
+from typing import Any
 
 from teson.launch import compat
 

@@ -9,9 +9,9 @@ import os
 import stat
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import IO, Any, Callable, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from teson.common.file_events import muted
 from teson.launch.compat import Original

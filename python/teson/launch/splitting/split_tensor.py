@@ -7,7 +7,8 @@ any parameter thus add up to the true gradient times that size, wherever the par
 
 from __future__ import annotations
 
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import Tensor

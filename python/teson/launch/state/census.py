@@ -13,9 +13,9 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from types import FrameType
-from typing import Any, Callable
+from typing import Any
 
 import numpy
 import torch

@@ -19,8 +19,8 @@ import threading
 import types
 import weakref
 import zlib
-from collections.abc import Collection, Hashable, Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Collection, Hashable, Iterator
+from typing import Any
 
 import numpy
 import torch

@@ -10,8 +10,8 @@ import contextlib
 import functools
 import itertools
 import math
-from collections.abc import Sequence
-from typing import Any, Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy
 import torch

@@ -17,8 +17,8 @@ import operator
 import os
 import pathlib
 import types
-from collections.abc import Hashable
-from typing import Any, Callable
+from collections.abc import Callable, Hashable
+from typing import Any
 
 import numpy
 import torch

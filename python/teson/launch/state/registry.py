@@ -6,9 +6,9 @@ import ctypes
 import hashlib
 import random
 import weakref
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Callable
+from typing import Any
 
 import numpy
 import torch

@@ -17,8 +17,8 @@ import functools
 import itertools
 import math
 import queue
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Callable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
 
 import numpy
 import torch

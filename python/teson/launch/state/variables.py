@@ -12,8 +12,8 @@ import itertools
 import sys
 import traceback
 import types
-from collections.abc import Iterable, Iterator
-from typing import Any, Callable, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
 
 from teson.launch.runtime.call_site import is_user_file
 

@@ -173,7 +173,7 @@ def _paths_through(node: Any) -> Sequence[Sequence[ast.AST]]:
         is_suppressing = any(_called(each.context_expr) == "suppress" for each in node.items)
         whole = node.items + node.body
         return [whole, []] if is_suppressing else [whole]
-    if hasattr(node, "cases"):  # a `match`, which Python 3.9 lacks
+    if isinstance(node, ast.Match):
         return [[node.subject], *(list(ast.iter_child_nodes(case)) for case in node.cases)]
     return []
 

@@ -6,8 +6,8 @@ import collections
 import contextlib
 import dataclasses
 import operator
-from collections.abc import Iterable, Iterator
-from typing import Any, Callable, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
 
 from teson.launch import Refusal
 from teson.launch.data.pipeline import are_equal

@@ -6,9 +6,9 @@ import fnmatch
 import functools
 import gc
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, Callable
+from typing import Any
 
 import torch
 

@@ -22,8 +22,8 @@ import collections
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Hashable, Iterator
-from typing import Any, Callable
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any
 
 import torch
 

@@ -14,8 +14,9 @@ replaces its result afterwards.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import count
-from typing import Any, Callable
+from typing import Any
 
 import torch
 

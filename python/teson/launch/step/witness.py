@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import pathlib
-from collections.abc import Sequence
-from typing import Any, Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 

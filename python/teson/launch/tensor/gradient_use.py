@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, Callable, Optional
+from typing import Any
 
 import torch
 
 from .sharded_tensor import ShardedTensor
 
 # An observer gets the parameter, the gradient that is read or assigned, and the calling frame.
-Observer = Callable[[torch.Tensor, Optional[torch.Tensor], FrameType], None]
+Observer = Callable[[torch.Tensor, torch.Tensor | None, FrameType], None]
 
 GRAD = vars(torch._C.TensorBase)["grad"]  # the attribute itself, which is not observed
 _CLASSES = torch.nn.Parameter, ShardedTensor

@@ -7,7 +7,8 @@ must not change the returned tensors.
 from __future__ import annotations
 
 import functools
-from typing import Any, Callable, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import torch
 from torch._ops import OpOverload

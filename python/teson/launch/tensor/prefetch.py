@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Optional
-
 import torch
 
 from .shard_group import Gathered, ShardedStorage, ShardGroup, StorageRef
 
-_Read = Optional[
-    tuple[StorageRef, bool, bool]
-]  # a storage, whether a backward pass reads it, and whether gradients are enabled
+# a storage, whether a backward pass reads it, and whether gradients are enabled
+_Read = tuple[StorageRef, bool, bool] | None
 _ELEMENTS_MIN = 8 << 20
 _FORECASTS_MAX = 1 << 18
 

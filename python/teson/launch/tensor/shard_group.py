@@ -15,9 +15,9 @@ import ctypes
 import json
 import math
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Callable, NamedTuple, Protocol, Union
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -39,7 +39,7 @@ SHARDS_DIVERGED = (
 
 
 # An owner is a rank. A sliced tensor has a tuple of ranks, which hold equal slices in that order.
-Owner = Union[int, tuple[int, ...]]
+Owner = int | tuple[int, ...]
 
 
 def ranks_of(owner: Owner) -> tuple[int, ...]:

@@ -18,7 +18,8 @@ import functools
 import itertools
 import re
 import types
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch._ops import OpOverload

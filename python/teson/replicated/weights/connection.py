@@ -6,9 +6,9 @@ import select
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import answer_challenge, deliver_challenge
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.encoding import codec
 

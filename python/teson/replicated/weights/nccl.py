@@ -12,7 +12,7 @@ import functools
 import ipaddress
 import os
 import time
-from typing import Callable
+from collections.abc import Callable
 
 import torch
 

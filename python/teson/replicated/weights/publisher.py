@@ -6,8 +6,8 @@ import collections
 import contextlib
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import Callable
 
 from teson.common.encoding import codec
 from teson.launch.serving.worker import ServingWorker

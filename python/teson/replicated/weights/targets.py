@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
-from typing import Any, Callable, Union
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 
@@ -13,7 +13,7 @@ from .protocol import Form, Held, Offer
 from .tensors import checksum, gpu_among, name_of, tensors_of
 
 Tensors = Iterator[tuple[str, torch.Tensor]]
-Arrivals = Iterator[tuple[str, Union[torch.Tensor, deltas.Delta]]]
+Arrivals = Iterator[tuple[str, torch.Tensor | deltas.Delta]]
 
 
 class Target:

@@ -14,9 +14,9 @@ import os
 import shutil
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.file_events import Change, FileEvent, holds_data, is_muted
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by

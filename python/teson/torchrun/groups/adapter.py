@@ -7,7 +7,8 @@ import inspect
 import os
 import socket
 import sys
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from teson.common.dependency import Original
 from teson.torchrun import patches

@@ -13,8 +13,8 @@ import select
 import signal
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Callable
 
 from teson.common.script_copy import current_script
 from teson.torchrun import messages

@@ -12,7 +12,7 @@ import termios
 import time
 import tty
 from concurrent.futures import Executor
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
@@ -82,7 +82,7 @@ class Output:
 
     def write(self, data: bytes, is_shown: bool = True) -> None:
         lines = [self._decoder.decode(line) for line in data.splitlines(keepends=True)]
-        stamp = f"{datetime.now(timezone.utc):%H:%M:%S.%f}"[:-3]
+        stamp = f"{datetime.now(UTC):%H:%M:%S.%f}"[:-3]
         logged = (
             f"{stamp} [rank {self._rank}] {line.rstrip()}\n" for line in lines if line != "\r"
         )

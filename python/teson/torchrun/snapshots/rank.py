@@ -9,8 +9,9 @@ import tempfile
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.cache import make_private_folder
 from teson.common.file_events import is_muted, muted

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pathlib
 import warnings
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch.utils._python_dispatch import _disable_current_modes

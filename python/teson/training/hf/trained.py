@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pathlib
 import sys
-from collections.abc import Mapping
-from typing import Any, Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import torch
 

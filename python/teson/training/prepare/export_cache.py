@@ -18,8 +18,8 @@ import shutil
 import sys
 import time
 import zipfile
-from collections.abc import Iterable
-from typing import Any, Callable, TextIO
+from collections.abc import Callable, Iterable
+from typing import Any, TextIO
 
 from teson.common.cache import cache_folder
 from teson.common.replacing import replacing

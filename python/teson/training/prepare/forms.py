@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any, Union
+from typing import Any
 
 from teson.common.problems import InputError, Notes, brief
 
@@ -55,7 +55,7 @@ class Completion:
     completion: str
 
 
-Sample = Union[str, Conversation, Completion]
+Sample = str | Conversation | Completion
 
 
 def _first(names: tuple[str, ...], fields: Collection[str]) -> str:

@@ -8,7 +8,8 @@ import os
 import pathlib
 import struct
 import sys
-from typing import IO, Any, Callable
+from collections.abc import Callable
+from typing import IO, Any
 
 from teson.common.problems import InputError, StorageError, how_to_install
 

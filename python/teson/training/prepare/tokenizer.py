@@ -8,8 +8,8 @@ import itertools
 import json
 import secrets
 import struct
-from collections.abc import Sequence
-from typing import Any, Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import tokenizers
 

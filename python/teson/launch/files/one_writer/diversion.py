@@ -8,10 +8,10 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Callable
+from typing import Any
 
 from teson.common.file_events import holds_data, is_muted, muted
 from teson.launch.compat import BZ2, Original

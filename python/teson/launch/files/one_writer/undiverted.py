@@ -12,10 +12,9 @@ import itertools
 import os
 import struct
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Callable
 
 from teson.common.file_events import Change, FileEvent, muted
 from teson.common.kept_files import files_in

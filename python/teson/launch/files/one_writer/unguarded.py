@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Callable
 
 from teson.launch.runtime.call_site import is_scripts_call, script_location
 from teson.launch.runtime.notices import NotChecked, Notice

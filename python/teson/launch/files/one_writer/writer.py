@@ -12,11 +12,11 @@ import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from teson.common import file_events
 from teson.common.file_events import is_muted, muted

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import copy
 import os
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Callable
+from typing import Any
 
 from transformers.trainer_callback import (
     CallbackHandler,

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from itertools import count, islice, starmap
-from typing import Any, Callable
+from typing import Any
 
 import torch
 

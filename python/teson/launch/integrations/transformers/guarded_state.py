@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Hashable, Iterator
-from typing import Optional
 
 from transformers.trainer_callback import TrainerCallback
 
@@ -35,7 +34,7 @@ _NOWHERE = (None,), None  # an address that no census has
 
 Address = tuple[Path, Hashable]  # a holder's path, and a key in that holder
 # A change has a name for warnings if the script's code may need the change.
-Change = tuple[Address, Packed, Optional[str]]
+Change = tuple[Address, Packed, str | None]
 
 
 class GuardedState:

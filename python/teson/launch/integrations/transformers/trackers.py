@@ -8,7 +8,8 @@ import itertools
 import os
 import pathlib
 import re
-from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from teson.common.replacing import replacing
 from teson.launch.runtime import process

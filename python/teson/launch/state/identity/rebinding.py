@@ -12,7 +12,7 @@ import collections
 import copy
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Optional
+from typing import Any
 
 from teson.launch.state.census import Census
 from teson.launch.state.holders import ORDER, WHOLE, Array, Change, Holder, Path
@@ -23,7 +23,7 @@ _CONTAINERS = (dict, list, set, collections.deque)
 Entries = list[tuple[Path, Hashable, bool]]  # The flag says whether the entry has changed.
 # A binding has the entries that were assigned one object, that object's path within the kept state,
 # and the object's *origin*: the path at which a restarted worker has the object too.
-Binding = tuple[Entries, Path, Optional[Path]]
+Binding = tuple[Entries, Path, Path | None]
 
 
 def find_bindings(census: Census, kept: set[object]) -> list[Binding]:

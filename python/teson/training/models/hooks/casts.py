@@ -5,8 +5,8 @@ Together those copies would be a whole model on every rank. Backward casts the w
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, Callable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 

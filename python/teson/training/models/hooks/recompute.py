@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 import random
 import sys
-from collections.abc import Iterable
-from typing import Any, Callable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 from torch.utils.checkpoint import checkpoint

@@ -49,6 +49,17 @@ def test_all_workers_together_load_what_plain_python_does(case, kinds):
     assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()
 
 
+@pytest.mark.parametrize("kind", ["transient", "persistent"])
+def test_loader_workers_may_come_from_a_fork_server(case, kind):
+    command, result = [SCRIPTS / "served_workers.py", kind], case.folder / "out/result.json"
+    plain(case, command)
+    expected = json.loads(result.read_text())
+    result.unlink()
+    run = launch(case, "killed", command, **KILL)
+    assert "is back" in run.text() and not notices(run), run.text()
+    assert_close(json.loads(result.read_text()), expected)
+
+
 def test_augmented_batches_are_those_of_a_worker_that_loads_all(case):
     command = [TRAINER, "augmented"]
     launch(case, "whole", command, options=["--steps=3"], env={"TESON_LOAD_ALL": "1"})

@@ -5,6 +5,7 @@ import os
 import re
 import runpy
 import subprocess
+import sys
 
 import pytest
 from harness import TESON
@@ -113,6 +114,12 @@ def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
 )
 def test_a_restart_restores(case, kind):
     plain(case, [SCRIPTS / "restart_checks.py", kind])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="it needs Python 3.15")
+def test_a_restart_restores_frozendicts_and_lazy_imports(case):
+    plain(case, [SCRIPTS / "restart_checks.py", "python_3_15"])
 
 
 @pytest.mark.soak

@@ -44,7 +44,7 @@ class Derived:
 
 LEAVES = [None, True, -(2**63), 2**63, -(10**40), -0.0, float("nan"), 1j, "", "é\udc80", b"\0"]
 LEAVES += [bytearray(2), range(3), slice(1, None), pathlib.Path("/a"), Colour.red, {1}, frozenset()]
-LEAVES += [datetime.timedelta(-1, 2, 3)]
+LEAVES += [datetime.timedelta(-1, 2, 3), *(cls(a=1) for cls in codec.FROZEN_DICTS)]
 
 
 def libraries():

@@ -45,14 +45,22 @@ def after_restarts(code, stops, replicas=1):
     return found, result_of(alone) == result_of(found)
 
 
-def loops():
-    for case in TRAINER.with_name("restart_cases.txt").read_text().split("## ")[1:]:
+def check_cases(file):
+    for case in TRAINER.with_name(file).read_text().split("## ")[1:]:
         title, code = case.split("\n", 1)
         text, is_same = after_restarts(code, [5])
         if lost := title.partition("Lost: ")[2]:
             assert f"has not restored `{lost}`" in text and not result_of(text), (title, text)
         else:
             assert is_same and "teson:" not in text, (title, text)
+
+
+def python_3_15():
+    check_cases("python_3_15_cases.txt")
+
+
+def loops():
+    check_cases("restart_cases.txt")
     text, is_same = after_restarts(
         "for n in job.steps(range(9)):\n"
         " if n == 2: optimizer.add_param_group(dict(params=model[0].parameters(), lr=0.1))\n"

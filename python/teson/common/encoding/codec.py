@@ -12,6 +12,7 @@ follow as raw bytes. Decoding imports no module that the data names, and runs no
 
 from __future__ import annotations
 
+import builtins
 import collections
 import dataclasses
 import datetime
@@ -25,6 +26,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from . import arrays, names
+
+# It has `frozendict` from Python 3.15 on, and no class before.
+FROZEN_DICTS: tuple[Any, ...] = (builtins.frozendict,) if sys.version_info >= (3, 15) else ()
 
 _WORD, _REAL = struct.Struct("<cq"), struct.Struct("<cd")
 _pack, _unpack, _HEAD_BYTES = _WORD.pack, _WORD.unpack_from, _WORD.size
@@ -311,6 +315,7 @@ _STANDARD: dict[type, tuple[Callable[[Any], Iterable[object]], Callable[..., obj
         lambda value: [dict(value)],
         lambda counts: collections.Counter({**counts}),
     ),
+    **{cls: (lambda value: [dict(value)], cls) for cls in FROZEN_DICTS},
     collections.deque: (lambda value: (list(value), value.maxlen), collections.deque),
     datetime.timedelta: (
         lambda value: (value.days, value.seconds, value.microseconds),

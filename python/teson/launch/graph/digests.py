@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch.state.values import digest, hash_text, is_ordinary
 
 from . import kinds
@@ -71,7 +72,8 @@ class _Digester:
         if is_set:
             plain = [repr(self.describe(each)) for each in value if _is_plain(each)]
             return sorted(plain), len(value)
-        is_data = isinstance(value, tuple) or kinds.is_own_data(cls) or kinds.is_record(cls)
+        is_frozen = isinstance(value, tuple) or cls in FROZEN_DICTS
+        is_data = is_frozen or kinds.is_own_data(cls) or kinds.is_record(cls)
         if not is_data or isinstance(value, kinds.GENERATORS):
             return cls.__name__
         return list(map(self._describe_entries, parts_of(value)))

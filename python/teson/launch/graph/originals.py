@@ -13,6 +13,7 @@ from typing import Any
 import numpy
 import torch
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch import compat
 from teson.launch.state.holders import MEMBERS_MAX, is_declared_class
 from teson.launch.state.registry import StateRegistry
@@ -96,6 +97,8 @@ def parts_of(value: Any) -> tuple[Table, Any]:
     """Returns the attributes and the contents of any object that leads to others."""
     if issubclass(type(value), (tuple, frozenset)):
         return {}, list(value)
+    if type(value) in FROZEN_DICTS:
+        return {}, dict(value)
     kind = kinds.kind_of(type(value))
     return kinds.attributes_of(value), kind.read(value) if kind else []
 
@@ -114,7 +117,11 @@ def is_value(value: object) -> bool:
     A worker on another host keeps its own devices and paths, so those have one."""
     if type(value) in (torch.device, pathlib.PosixPath):
         return False
-    return issubclass(type(value), (tuple, frozenset, enum.Enum)) or is_constant(value)
+    return _is_frozen(value) or issubclass(type(value), enum.Enum) or is_constant(value)
+
+
+def _is_frozen(value: object) -> bool:
+    return issubclass(type(value), (tuple, frozenset)) or type(value) in FROZEN_DICTS
 
 
 def role_of(value: Any) -> Role:
@@ -181,8 +188,7 @@ class Originals:
         while pending or by_position:
             name, value, is_in_bulk = pending.popleft() if pending else by_position.pop()
             if is_value(value):
-                attributes: Table = {}
-                contents = list(value) if isinstance(value, (tuple, frozenset)) else []
+                attributes, contents = parts_of(value) if _is_frozen(value) else ({}, [])
             else:
                 known = Originals.of(self, value)
                 original = known or self._add(value, name, self._role_of(value))

@@ -19,7 +19,7 @@ from typing import Any
 import numpy
 import torch
 
-from teson.common.encoding import names
+from teson.common.encoding import codec, names
 from teson.launch import Refusal, StateDict
 from teson.launch.state.values import map_leaves
 from teson.launch.state.variables import is_user_class, module_variable
@@ -207,6 +207,11 @@ class GraphReader:
         if elements:  # The empty one may be shared.
             set_layout.arrange(elements, order, set_layout.Layout(slots, finger))
         return elements
+
+    def _load_frozendict(self, entries: list[tuple[object, object]]) -> object:
+        if not codec.FROZEN_DICTS:
+            raise Refusal("the checkpoint has a frozendict; resume with Python 3.15 or newer")
+        return codec.FROZEN_DICTS[0](entries)
 
     def _load_objects(self, shape: tuple[int, ...], items: list[object]) -> object:
         return numpy.fromiter(items, object, len(items)).reshape(shape)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
-from teson.common.encoding import names
+from teson.common.encoding import codec, names
 from teson.launch import ProcessRole, StateDict
 from teson.launch.runtime.call_site import is_user_file
 from teson.launch.state.values import memory_of
@@ -199,6 +199,8 @@ def _describe_immutable(value: Any) -> Id | None:
         return "result", cls.__name__, tuple(value)
     if cls is frozenset:
         return "frozenset", list(value), *set_layout.layout_of(value)
+    if cls in codec.FROZEN_DICTS:
+        return "frozendict", list(value.items())
     if cls is numpy.ndarray and value.dtype == object:
         return "objects", value.shape, list(value.flat)
     if cls is torch.Tensor and value.layout == torch.sparse_coo:

@@ -13,14 +13,15 @@ import contextlib
 import dataclasses
 import os
 from collections.abc import Hashable, Iterator
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy
 import torch
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch import Refusal
-from teson.launch.runtime import environment
+from teson.launch.runtime import environment, lazy_imports
 
 from .between_loops import BetweenLoops
 from .bulk import QUICK_BYTES_MAX, Checksum, checksum_of
@@ -50,7 +51,8 @@ from .variables import is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
 _SUMMED_ENTRIES_MAX = 65_536
-_CONTAINERS = (dict, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
+_TABLES = (dict, *FROZEN_DICTS)
+_CONTAINERS = (*_TABLES, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
 # An entry has a name for messages, a holder's path, a key in the holder, and the value or stamp.
 Entry = tuple[str, Path, Hashable, Packed]
@@ -89,6 +91,7 @@ class FoundState:
 
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
+        lazy_imports.import_own_modules()
         environment.watch()
         self._census.update()
         for kept in self._registry.of_type(UncomparedState).values():
@@ -164,6 +167,8 @@ class FoundState:
                 found.private.append(name)
             elif place not in packer.packed and not packer.objects.get(place):
                 (advanced if type(holder) is Cursor else found.lost).append(name)
+            elif type(value) is ModuleType and self._has_changed_inside(value):
+                found.lost.append(name)  # A restarted worker would import the module afresh.
 
         for holder, key in self._flags_of_hooks(packer):
             packer.add((holder, key), holder.get(key))
@@ -202,6 +207,9 @@ class FoundState:
                     found.hooks[holder.path()] = _hook_names(holder)
         found.lost += advanced
         return found
+
+    def _has_changed_inside(self, module: ModuleType) -> bool:
+        return any(each.changes and not each.is_original() for each in self._census.inside(module))
 
     def _flags_of_hooks(self, packer: Packer) -> Iterator[Place]:
         """Yields the changed flags of the modules whose new hooks are all saved.
@@ -280,8 +288,10 @@ class FoundState:
             found.add(memory_of(value))
             if holder := self._census.holders.get(id(value)):
                 pending += holder.members().values()
-            elif isinstance(value, (dict, list, tuple)):
-                pending += value.values() if isinstance(value, dict) else value
+            elif isinstance(value, _TABLES):
+                pending += value.values()
+            elif isinstance(value, (list, tuple)):
+                pending += value
         return found
 
     def load(self, found: Found, within: object = None) -> list[str]:

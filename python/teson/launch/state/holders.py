@@ -13,6 +13,7 @@ import contextvars
 import dataclasses
 import enum
 import functools
+import gc
 import itertools
 import operator
 import threading
@@ -26,6 +27,7 @@ import numpy
 import torch
 from torch.nn import Module
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch import compat
 from teson.launch.runtime.call_site import is_user_file
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -259,6 +261,20 @@ class Table(Holder):
             base.pop(self.value, key, None)
         else:
             base.__setitem__(self.value, key, value)
+
+
+class FrozenTable(Holder):
+    """A frozendict, whose values may change although its entries cannot."""
+
+    def members(self) -> Entries:
+        count = LONG if self.size() > MEMBERS_MAX else None
+        return dict(itertools.islice(self.value.items(), count))
+
+    def size(self) -> int:
+        return len(self.value)
+
+    def get(self, key: Hashable) -> Any:
+        return self.value.get(key, MISSING)
 
 
 class Attributes(Table):
@@ -589,6 +605,8 @@ def kind_of(value: Any) -> type[Holder]:
         return Attributes
     if issubclass(cls, dict):
         return Table
+    if issubclass(cls, FROZEN_DICTS):
+        return FrozenTable
     if issubclass(cls, list) and cls.__module__.startswith("teson."):  # Reading it loads batches.
         return Holder
     if issubclass(cls, (list, tuple, set, collections.deque)):
@@ -638,6 +656,8 @@ def _implied_by(value: Any) -> Entries:
         return {"__self__": value.__self__, "__func__": value.__func__}
     if cls in (types.BuiltinMethodType, types.MethodWrapperType):
         return {"__self__": value.__self__}
+    if cls is types.MappingProxyType:  # It has no attribute for the mapping that it shows.
+        return {"mapping": gc.get_referents(value)[0]}
     if cls is functools.partial:
         return {"func": value.func, "args": value.args, "keywords": value.keywords}
     if issubclass(cls, type):

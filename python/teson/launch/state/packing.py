@@ -23,6 +23,7 @@ from typing import Any
 import numpy
 import torch
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch import ProcessRole, compat
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
@@ -54,7 +55,13 @@ Packed = Any
 # Each element of a container counts as this many bytes, since elements are slow to serialize.
 _ENTRY_BYTES = 64
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
-_TABLES = (dict, collections.OrderedDict, collections.Counter, collections.defaultdict)
+_TABLES = (
+    dict,
+    collections.OrderedDict,
+    collections.Counter,
+    collections.defaultdict,
+    *FROZEN_DICTS,
+)
 _CLASSES: dict[str, type] = {cls.__name__: cls for cls in (*_SEQUENCES, *_TABLES)}
 _FACTORIES = (int, float, *_CLASSES.values())
 _LEAVES = (numpy.number, numpy.bool_, torch.dtype, torch.Size, pathlib.PosixPath, range)

@@ -35,6 +35,7 @@ Digests = dict[str, int]  # by the name of what was digested
 TensorNames = dict[torch.Tensor, str]  # tensors by identity, with their names for messages
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 MODEL_PARTS = torch.nn.Module, torch.Tensor
+_KEPT_MAPPINGS = (collections.OrderedDict, collections.Counter, *codec.FROZEN_DICTS)
 _LENGTH_BYTES = 8
 _PINNED_BYTES_MAX = 1 << 20
 _SMALL_BYTES = 1 << 16  # A copy of so many takes less time than a few operators.
@@ -73,7 +74,7 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
         return function(value)
     if isinstance(value, Mapping):
         entries = {key: map_leaves(function, item) for key, item in value.items()}
-        return cls(entries) if cls in (collections.OrderedDict, collections.Counter) else entries
+        return cls(entries) if cls in _KEPT_MAPPINGS else entries
     if not _is_sequence(value):
         return copy.copy(value) if isinstance(value, ProcessRole) else function(value)
     items = [map_leaves(function, item) for item in value]

@@ -15,6 +15,7 @@ import types
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch.runtime.call_site import is_user_file
 
 ATOMS = (type(None), bool, int, float, str, bytes)
@@ -151,6 +152,8 @@ def _members(variable: Variable, opens: Callable[[Any], bool]) -> Iterator[Varia
         for key, item in list(itertools.islice(dict.items(value), 4 * _ELEMENTS_MAX)):
             if type(key) in ATOMS:
                 yield Variable(f"{path}[{key!r}]", item, value, key)
+    elif type(value) in FROZEN_DICTS:
+        yield from (x._replace(owner=None) for x in _members(Variable(path, dict(value)), opens))
     elif type(value) in (list, tuple):
         owner: object = None
         if type(value) is list:

@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 from unittest import mock
@@ -19,6 +20,8 @@ PROGRAM = Path(os.environ.get("TESON", TESTS.parent / "build/release/bin/teson")
 os.environ["TESON"] = str(PROGRAM)
 os.environ["TESON_NETWORK_OWNER"] = str(PROGRAM.with_name("teson_network_owner"))
 os.environ["PYTHONDONTWRITEBYTECODE"] = "1"  # Tests edit their jobs' modules within a second.
+# Stored runs have links to absolute paths. Debian 12's `extractall` has no `filter` to say so.
+tarfile.TarFile.extraction_filter = staticmethod(lambda member, _: member)
 sys.path.insert(0, str(PROGRAM.parents[1] / "python"))
 # Assertions in support code show their values too.
 SUPPORT = {path.stem for path in TESTS.glob("support/**/*.py")} | {"harness"}

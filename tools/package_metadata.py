@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-# cmake/Torch.cmake refuses older ones too. Where there is no torch, the build takes this one.
+# cmake/Torch.cmake refuses older ones too.
 TORCH_OLDEST = "2.13.0"
+# Where there is no torch, the build takes this one, as tools/setup does.
+TORCH_DEFAULT = "2.16.0"
 # It avoids importing torch, which takes seconds.
 SEARCH = """
 import importlib.metadata, importlib.util
@@ -55,7 +57,7 @@ def release(version: str) -> list[int]:
 
 
 def get_requires_for_dynamic_metadata(_settings: object) -> list[str]:
-    return [f"torch=={TORCH_OLDEST}"] if links_installed_torch() and not installed_torch() else []
+    return [f"torch=={TORCH_DEFAULT}"] if links_installed_torch() and not installed_torch() else []
 
 
 def torch_requirement() -> str:

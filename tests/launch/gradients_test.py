@@ -61,7 +61,7 @@ assert digests(state | {2: {"sum": 3, "count": state[2]["sum"]}}) != before
 assert digests(state | {2: state[2] | {"count": 4}}) != before
 
 # Checksums are stored, so they follow their definition however tensors are batched.
-from teson.launch.state.values import checksums
+from teson.launch.tensor.elements import checksums
 tensors = [torch.ones(4, 2)[:1, 1], torch.randn(9)[1:], torch.randn(3, 4).t(), torch.randn(4, 3)]
 for dtype in (torch.float16, torch.float8_e4m3fn, torch.bool, torch.complex64):
     tensors += [torch.randn(size).to(dtype) for size in ((), (), 0, 3, 3, 13, 13, 16, 16, 70001)]

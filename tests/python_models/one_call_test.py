@@ -5,6 +5,7 @@ import os
 import pty
 import select
 import signal
+import sys
 import textwrap
 
 import harness
@@ -123,7 +124,11 @@ def test_pdb_stops_in_forward_and_ctrl_c_ends_it(case):
         os.write(terminal, b"\x03")
         expect("(Pdb)")
         os.write(terminal, b"quit\n")
-        expect("BdbQuit")
+        if sys.version_info >= (3, 14):
+            expect("Quit anyway?")
+            os.write(terminal, b"y\n")
+        else:
+            expect("BdbQuit")
     except BaseException:
         os.kill(pid, signal.SIGKILL)
         raise

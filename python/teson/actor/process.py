@@ -171,7 +171,9 @@ def _start() -> None:
 
 def serve() -> None:
     """Runs a proc: connects to the main process, and serves until that process stops the proc."""
-    faulthandler.enable(all_threads=False)
+    # A crash is reported with the proc's last lines, so a C stack would hide the Python one.
+    options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
+    faulthandler.enable(all_threads=False, **options)
     startup.adopt_program()
     native.init(hosting.handle, hosting.destroy, _failed)
     services.own_proc = native.control("attach", secret=os.environ.pop("TESON_ACTOR_SECRET", ""))

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import torch
+from torch.utils.data import DataLoader
 
 from teson.launch.compat import TORCH, Original
 from teson.launch.runtime import randomness
@@ -12,9 +11,6 @@ from teson.launch.state.values import ValueWriter, from_bytes
 
 from .pipeline import Pipeline
 from .streams import note_pass
-
-if TYPE_CHECKING:
-    from torch.utils.data import DataLoader
 
 
 class WorkerProbe:

@@ -11,7 +11,8 @@ import numpy
 import torch
 
 from teson.common.encoding.codec import FROZEN_DICTS
-from teson.launch.state.values import digest, hash_text, is_ordinary
+from teson.launch.state.values import digest, hash_text
+from teson.launch.tensor.elements import is_ordinary
 
 from . import kinds
 from .constants import is_constant

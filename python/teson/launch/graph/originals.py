@@ -17,8 +17,8 @@ from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch import compat
 from teson.launch.state.holders import MEMBERS_MAX, is_declared_class
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import is_ordinary
 from teson.launch.state.variables import ATOMS, is_user_class
+from teson.launch.tensor.elements import is_ordinary
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import kinds

@@ -19,8 +19,9 @@ from teson.launch.state.census import Census, runs_in_threads
 from teson.launch.state.holders import MEMBERS_MAX, MISSING, WHOLE, Cursor, Holder
 from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import is_ordinary, memory_of
+from teson.launch.state.values import memory_of
 from teson.launch.state.variables import ATOMS, is_user_object
+from teson.launch.tensor.elements import is_ordinary
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import kinds, memory

@@ -8,7 +8,8 @@ from teson.common.mapped_file import write_safetensors
 from teson.launch import FilePath
 from teson.launch.compat import SAFETENSORS, Original
 from teson.launch.files.native_writes import path_to_read, write_natively
-from teson.launch.state.values import dense, tensor_bytes
+from teson.launch.state.values import tensor_bytes
+from teson.launch.tensor.elements import dense
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 

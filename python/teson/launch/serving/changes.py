@@ -39,9 +39,10 @@ from teson.launch.state.holders import (
     are_identical,
 )
 from teson.launch.state.packing import Packer
-from teson.launch.state.values import ValueWriter, checksums, digest, is_ordinary, map_leaves
+from teson.launch.state.values import ValueWriter, digest, map_leaves
 from teson.launch.state.variables import ATOMS, is_user_class
 from teson.launch.step.runner import StepRunner
+from teson.launch.tensor.elements import checksums, is_ordinary
 
 from .actor_state import SAVING_ADVICE, ActorState
 from .graph.writer import ActorWriter, is_resource

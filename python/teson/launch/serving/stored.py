@@ -15,7 +15,8 @@ import torch
 
 from teson.launch import FilePath, StateDict
 from teson.launch.state.model_index import tensors_of
-from teson.launch.state.values import ValueReader, checksums, hash_bytes
+from teson.launch.state.values import ValueReader, hash_bytes
+from teson.launch.tensor.elements import checksums
 
 _CHECKPOINT = re.compile(r"inc-(\d+)-step-(\d+)")
 _HEADER_BYTES = 4096

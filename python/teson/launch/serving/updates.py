@@ -13,7 +13,7 @@ from teson.launch import StateDict
 from teson.launch.calls import Call
 from teson.launch.compat import TORCH
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import checksums
+from teson.launch.tensor.elements import checksums
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 _DATA = vars(torch._C.TensorBase)["data"]

@@ -13,10 +13,11 @@ from typing import Any
 import torch
 
 from teson.launch import NamedObjects, Refusal
+from teson.launch.tensor.elements import checksums
 
 from .model_index import ModelIndex
 from .registry import UncomparedState, saves_no_attributes, state_of
-from .values import SAMPLED_ABOVE, Digests, checksums, digest, hash_text, sampled
+from .values import SAMPLED_ABOVE, Digests, digest, hash_text, sampled
 
 _DIGEST_PARTS = 8  # This number matches ShardedState::digest_parts in C++.
 

@@ -17,10 +17,11 @@ import numpy
 import torch
 
 from teson.launch import Refusal
+from teson.launch.tensor.elements import is_ordinary
 
 from .holders import WHOLE, Array
 from .model_index import REQUIRES_GRAD, TRAINING, VERSION, ModelIndex, Weights, persistent_buffers
-from .values import is_ordinary, stamp
+from .values import stamp
 
 Changes = dict[str, Any]
 _COPIED_BYTES_MAX = 16 << 20  # of the buffers that a round can put back

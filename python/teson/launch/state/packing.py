@@ -25,6 +25,7 @@ import torch
 
 from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch import ProcessRole, compat
+from teson.launch.tensor.elements import is_ordinary
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from . import secrets
@@ -46,7 +47,7 @@ from .holders import (
 )
 from .identity import functions
 from .registry import GENERATORS, load_state, new_generator, state_of
-from .values import is_ordinary, leaves_of
+from .values import leaves_of
 from .variables import ATOMS, is_user_object, module_variable
 
 # A packed value is either a scalar or string, or a tuple of a kind, an alias number and the parts.

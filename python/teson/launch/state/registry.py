@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from teson.common.devices import host_chunks
 from teson.launch import NamedObjects, Refusal, StateDict
+from teson.launch.tensor.elements import checksums, dense
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .model_index import ModelIndex, Weights, tensors_of
@@ -28,8 +29,6 @@ from .values import (
     TensorSlot,
     ValueReader,
     ValueWriter,
-    checksums,
-    dense,
     digest,
     restore,
     sampled,

@@ -12,10 +12,11 @@ import numpy
 import torch
 
 from teson.launch import compat
+from teson.launch.tensor.elements import is_ordinary
 
 from .holders import LONG, backward_hook_tables, is_declared
 from .registry import StateRegistry
-from .values import digest, is_ordinary, memory_of, stamp
+from .values import digest, memory_of, stamp
 from .variables import ATOMS, is_user_object
 
 NUMERIC = (int, float, torch.Tensor, numpy.ndarray)

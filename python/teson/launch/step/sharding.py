@@ -15,7 +15,8 @@ import torch
 from teson.launch import Refusal
 from teson.launch.runtime.notices import Cost, show
 from teson.launch.state.model_index import power_iteration_vectors
-from teson.launch.state.values import TensorNames, is_ordinary
+from teson.launch.state.values import TensorNames
+from teson.launch.tensor.elements import is_ordinary
 from teson.launch.tensor.plain_weights import plain_weights
 from teson.launch.tensor.prefetch import WeightPrefetcher
 from teson.launch.tensor.schedule import Schedule

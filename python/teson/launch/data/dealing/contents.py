@@ -9,7 +9,7 @@ import numpy
 import torch
 
 from teson.launch.state.holders import are_identical
-from teson.launch.state.values import is_ordinary
+from teson.launch.tensor.elements import is_ordinary
 
 # Larger contents are probably data. They are not copied, so a change to them cannot be undone.
 _COPIED_ENTRIES_MAX = 4096

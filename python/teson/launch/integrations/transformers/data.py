@@ -13,8 +13,9 @@ from teson.launch import current
 from teson.launch.data.pipeline import Pipeline, State, are_equal
 from teson.launch.data.seeking import Seed
 from teson.launch.runtime import randomness
-from teson.launch.state.values import digest, hash_text, is_data, is_ordinary, leaves_of
+from teson.launch.state.values import digest, hash_text, is_data, leaves_of
 from teson.launch.step.rounds import Version
+from teson.launch.tensor.elements import is_ordinary
 
 
 class _Wrapper:

@@ -13,8 +13,9 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.state.model_index import VERSION
-from teson.launch.state.values import TensorNames, checksums
+from teson.launch.state.values import TensorNames
 from teson.launch.tensor.buckets import are_uniform, assign_buckets, vectors_at, views_at
+from teson.launch.tensor.elements import checksums
 from teson.launch.tensor.gradient_use import GRAD, observing_gradients
 from teson.launch.tensor.layouts import Geometry, row_major
 from teson.launch.tensor.shard_group import Owner

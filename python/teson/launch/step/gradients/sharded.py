@@ -15,7 +15,8 @@ from teson.common.transfers import Transfers, tree_sum, zeros
 from teson.launch import Refusal
 from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.runtime.heap import HeapTrimmer
-from teson.launch.state.values import TensorNames, is_ordinary
+from teson.launch.state.values import TensorNames
+from teson.launch.tensor.elements import is_ordinary
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.pieces import Cut, PieceGradient, padded
 from teson.launch.tensor.prefetch import WeightPrefetcher

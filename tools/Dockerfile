@@ -3,7 +3,7 @@
 #   docker build --file tools/Dockerfile --tag REGISTRY/teson:VERSION build/teson-VERSION-linux-x86_64
 #
 # Another base must be Debian or Ubuntu, such as one with a cloud's network plugin: --build-arg BASE=IMAGE
-ARG BASE=debian:13-slim
+ARG BASE=python:3.15-slim-trixie
 FROM $BASE
 USER root
 # Without the verbs libraries NCCL falls back to TCP. With kubectl, which Ubuntu lacks, a run has pods replaced whose machines do not answer.

@@ -12,6 +12,12 @@ jobs:
     with:
       arguments: test test-slow docs
       artifact: manual
+  oldest:
+    uses: ./.github/workflows/make.yml
+    with:
+      arguments: test
+      python: "3.11"
+      torch: 2.13.0
   arm:
     uses: ./.github/workflows/make.yml
     with:

@@ -16,6 +16,7 @@ jobs:
     uses: ./.github/workflows/make.yml
     with:
       arguments: test wheel
+      python: "3.11" # All these releases of torch have a wheel for it, and ours serves every Python.
       torch: ${{ matrix.torch }}
       runner: ${{ matrix.runner }}
       artifact: wheel-${{ matrix.torch }}-${{ matrix.runner }}

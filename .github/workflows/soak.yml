@@ -17,3 +17,10 @@ jobs:
     uses: ./.github/workflows/make.yml
     with:
       arguments: soak PART=${{ matrix.part }}/4 SEED=${{ github.run_number }} ALL=${{ inputs.all && 1 || 0 }}
+  # torchft has no build for the newest Python.
+  torchft:
+    uses: ./.github/workflows/make.yml
+    with:
+      arguments: soak SEED=${{ github.run_number }} ONLY=group
+      python: "3.11"
+      torch: 2.13.0

@@ -12,7 +12,7 @@ from torchrunning import TWO, expect, start
 
 pytestmark = [pytest.mark.soak, pytest.mark.waits]
 
-NEWEST = SOURCE / "build/torch-2.16.0"
+OLDER = SOURCE / "build/torch-2.13.0"
 # Before step 1, DDP gathers once and broadcasts twice. In step 2, it broadcasts twice more.
 STUCK = 3 + 2 + 8
 
@@ -28,7 +28,7 @@ def train(case, folder, backend, *options, **variables):
 
 
 @pytest.mark.parametrize(
-    "folder, recorder", [(NEWEST, "nccl2"), (FOLDER, "nccl")], ids=["2.16", "2.13"]
+    "folder, recorder", [(FOLDER, "nccl2"), (OLDER, "nccl")], ids=["2.16", "2.13"]
 )
 def test_a_hung_gpu_ends_by_default(case, folder, recorder):
     """Both ranks spin, which looks like work. Only the recorder tells that they wait."""
@@ -43,12 +43,12 @@ def test_a_hung_gpu_ends_by_default(case, folder, recorder):
 
 
 def test_what_cannot_be_seen_is_said_once(case):
-    run = train(case, NEWEST, "nccl-lazy", "--hang-timeout=30")
+    run = train(case, FOLDER, "nccl-lazy", "--hang-timeout=30")
     expect(run, 0, f"unfinished: nccl-lazy:all_reduce #{STUCK}")
     assert run.text().count("backend 'nccl-lazy' has no counts") == 1, run.text()
 
 
 def test_a_recorder_that_is_off_is_said_once(case):
-    run = expect(train(case, NEWEST, "nccl", "--hang-timeout=30", TORCH_FR_BUFFER_SIZE=0), 0)
+    run = expect(train(case, FOLDER, "nccl", "--hang-timeout=30", TORCH_FR_BUFFER_SIZE=0), 0)
     assert run.text().count("flight recorder is off") == 1, run.text()
     assert "unfinished:" not in run.text()

@@ -17,7 +17,7 @@ from vllm_server import Server
 pytestmark = [pytest.mark.soak, pytest.mark.forks("trl_for_mock_gpus")]
 
 TRAINERS, VLLM = SCRIPTS / "trainers.py", SCRIPTS.parent / "vllm_stand_in"
-NEWER_TRL = FOLDER.parent / "newer_trl"
+OLDER_TRL = FOLDER.parent / "older_trl"
 # All but those for XLA and NPUs, and adamw_anyprecision, whose torchdistx needs torch 1.
 OPTIMS = """schedule_free_adamw paged_adamw_8bit stable_adamw schedule_free_radam adafactor
 adamw_torch_fused schedule_free_sgd adamw_torch adamw_8bit sgd adagrad rmsprop paged_adamw_32bit
@@ -75,17 +75,21 @@ def test_the_rest_is_refused_before_the_first_update(case, train):
         assert not run.lines("metrics.jsonl")
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize("features", sample([["grpo", "vllm"], ["rloo", "vllm", "lora"]], 1))
-def test_a_vllm_server_gets_each_steps_weights_from_any_leader(case, features, train):
+def test_trl_1_20_sends_weights_from_any_leader(case, features, train):
+    if not OLDER_TRL.exists():
+        pytest.skip("TRL 1.20 is not installed; run make check-cuda")
+    older = {"PYTHONPATH": f"{OLDER_TRL}:{PATHS['PYTHONPATH']}"}
     calm, server = Server(), Server(kills=[("update", 1), ("rollout", 7)])
-    alone = train(f"{features[0]}-alone", features, env=calm.environment)
-    layout = dict(replicas=2, options=SHARDS, env=server.environment)
+    alone = train(f"{features[0]}-alone", features, env=older | calm.environment)
+    layout = dict(replicas=2, options=SHARDS, env=older | server.environment)
     run = train(features[0], features, WAITING, **layout)
     assert sha_of(run) == sha_of(alone) and run.summary()["steps_lost"] == 0
     assert server.rollouts == calm.rollouts and len(server.trainers) == 3
     assert len(dict(calm.rollouts)) == 9  # before each step, and for the last evaluation
     # Plain TRL's first step has the same rollouts, and the same figures up to rounding.
-    env, command = variables() | (plain := Server()).environment, [TRAINERS, *features]
+    env, command = variables() | older | (plain := Server()).environment, [TRAINERS, *features]
     env["CUDA_VISIBLE_DEVICES"] = "0"
     env.pop("TESON_TEST_FORKS", None)
     text = subprocess.check_output([PYTHON, *command], env=env, cwd=case.folder, text=True)
@@ -98,12 +102,9 @@ def test_a_vllm_server_gets_each_steps_weights_from_any_leader(case, features, t
 @pytest.mark.cold
 @pytest.mark.parametrize("way", sample(["adapter", "engine", "older_vllm"], 1))
 def test_trl_1_21_sends_weights_from_any_leader(case, way, train):
-    if not NEWER_TRL.exists():
-        pytest.skip("TRL 1.21 is not installed; run make check-cuda")
     has_lora = way == "adapter"
     features = ["grpo", "vllm", *["lora"] * has_lora]
-    env = {"PYTHONPATH": f"{NEWER_TRL}:{PATHS['PYTHONPATH']}"}
-    env["STAND_IN_VLLM"] = "0.32.0" if way == "older_vllm" else "0.35.0"
+    env = {"STAND_IN_VLLM": "0.32.0" if way == "older_vllm" else "0.35.0"}
     calm = Server(has_lora=has_lora)
     server = Server(has_lora=has_lora, kills=[("update", 2)])
     alone = train("alone", features, env=env | calm.environment)

@@ -41,7 +41,7 @@ def result_in(text):
     [("2.16.0", "cuda"), ("2.13.0", "cuda"), ("2.11.0", "cuda"), ("2.7.1", "cpu")],
 )
 def test_a_sharded_trainer_survives_a_kill(case, release, device):
-    folder = FOLDER if release == "2.13.0" else SOURCE / f"build/torch-{release}"
+    folder = FOLDER if release == "2.16.0" else SOURCE / f"build/torch-{release}"
     programs = install_beside(case, folder)
     env = {"PYTHONPATH": ""}
     if device == "cuda":

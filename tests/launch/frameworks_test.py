@@ -9,7 +9,6 @@ import json
 import os
 import pathlib
 import re
-import shutil
 import subprocess
 import threading
 
@@ -35,8 +34,8 @@ PINS = {
     "llamafactory": "llamafactory==0.9.5 torch==2.8.0 torchvision==0.23.0 torchaudio==2.8.0",
     "swift": "ms-swift==4.6.0 torch==2.13.0",
     "axolotl": "axolotl==0.21.0 torch==2.13.0",
-    "newest": "transformers==5.27.1 trl==1.20.0 peft==0.22.0 sentence-transformers==6.3.0 "
-    "torch==2.13.0 mlflow-skinny wandb tensorboard pillow",
+    "newest": "transformers==5.27.1 trl==1.21.1 peft==0.22.0 sentence-transformers==6.3.0 "
+    "torch==2.16.0 mlflow-skinny wandb tensorboard pillow",
 }
 OFFLINE = ENVIRONMENT | {
     **{"AXOLOTL_DO_NOT_TRACK": "1", "GRADIO_ANALYTICS_ENABLED": "False", "USE_HF": "1"},
@@ -48,12 +47,10 @@ OFFLINE = ENVIRONMENT | {
 KILLED = {"replicas": 2, "inject": ["kill:replica=0,step=3"]}
 
 
-def newer_python():
-    if found := shutil.which("python3.12") or shutil.which("python3.13"):
-        if subprocess.call([found, "--version"]) == 0:
-            return found
-    if not (installed := SOURCE / "build/newer_python/bin/python").exists():
-        pytest.skip("it needs Python 3.12 or later; with micromamba, `make soak` installs that")
+def older_python():
+    """The releases of torch that the frameworks pin have no wheel for the newest Python."""
+    if not (installed := SOURCE / "build/older_python/bin/python").exists():
+        pytest.skip("it needs Python 3.12; with micromamba, `make soak` installs that")
     return installed
 
 
@@ -63,7 +60,7 @@ def environment(name):
     folder.parent.mkdir(exist_ok=True)
     with locked(folder):
         if not (folder / "pins").exists() or (folder / "pins").read_text() != PINS[name]:
-            python = newer_python() if name == "axolotl" else PYTHON
+            python = PYTHON if name == "newest" else older_python()
             subprocess.check_call([python, "-m", "venv", "--clear", folder])
             install = [folder / "bin/pip", "install", "-q", "--no-compile"]
             subprocess.check_call([*install, *PINS[name].split()])

@@ -14,7 +14,7 @@ from harness import SOURCE, TESON, Run, wait_until
 from interpreter import PYTHON
 from kubernetes import Kubernetes
 from slurm import Slurm
-from torchrunning import PROGRAMS, install, pids_of_group
+from torchrunning import PROGRAMS, install, needs, pids_of_group
 
 WAIT_SECONDS = 900
 
@@ -59,6 +59,7 @@ class OnKubernetes(Kubernetes):
 
 def group_program(case, *options):
     """Returns the script that a group runs, with its arguments."""
+    needs("torchft")
     path = f"{install('torchtitan')['PYTHONPATH']}:{SOURCE}/examples/torchrun"
     return [PROGRAMS / "titan_group.py", case.folder, path, *options]
 

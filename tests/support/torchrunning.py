@@ -7,6 +7,7 @@ import re
 import shutil
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -96,6 +97,8 @@ def weights(text):
 
 def needs(library):
     """Returns the variables with which it is found."""
+    if library == "torchft" and sys.version_info >= (3, 14):
+        pytest.skip("torchft has no build for this Python; see tests/README.md")
     if not (BUILD / "frameworks" / library).exists():
         pytest.skip(f"{library} is not installed (tools/setup --soak-tools)")
     return {"PYTHONPATH": BUILD / "frameworks", "DS_ACCELERATOR": "cpu", "HF_HOME": "hf"}
@@ -110,7 +113,7 @@ def install(name):
     if not installed.exists() or installed.read_text() != wanted.read_text():
         shutil.rmtree(folder, ignore_errors=True)
         words = [PYTHON, "-m", "pip", "install", "--no-deps", "--no-compile", "--target", folder]
-        if name == "megatron":
+        if name == "megatron" and sys.version_info < (3, 12):
             words += ["--python-version=3.12", "--only-binary=:all:", "--ignore-requires-python"]
         done = subprocess.run([*words, "-r", wanted], capture_output=True, text=True)
         if done.returncode:

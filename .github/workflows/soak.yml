@@ -21,6 +21,6 @@ jobs:
   torchft:
     uses: ./.github/workflows/make.yml
     with:
-      arguments: soak SEED=${{ github.run_number }} ONLY=group
+      arguments: soak SEED=${{ github.run_number }} ONLY=group|torchft
       python: "3.11"
       torch: 2.13.0

@@ -39,8 +39,15 @@ def assert_checked_and_right(case, script, said):
     assert (case.folder / "result.json").read_text() == expected
 
 
-def test_loaders_go_on_in_the_middle_of_an_epoch(case):
+def fork_loader_workers(case):
+    """The stored script has no guard for `__main__`, so since Python 3.14 it needs this edit."""
     needs("torchdata")
+    options = '{"num_workers": 1, '
+    replace_in(case.folder / "loaders.py", options, options + '"multiprocessing_context": "fork", ')
+
+
+def test_loaders_go_on_in_the_middle_of_an_epoch(case):
+    fork_loader_workers(case)
     said = launch(case, "runs/loaders", ["loaders.py"], replicas=2).text()
     assert "resumed from step 6 " in said
     assert_checked_and_right(case, "loaders", said)
@@ -48,7 +55,7 @@ def test_loaders_go_on_in_the_middle_of_an_epoch(case):
 
 def test_the_witness_notices_another_gradient(case):
     """On another kind of CPU, that is only a warning."""
-    needs("torchdata")
+    fork_loader_workers(case)
     replace_in(case.folder / "exact.py", ".abs()", ".square()")
     run = start(case, "runs/loaders", ["loaders.py"], options=["--steps=8"]).wait()
     assert "step 7 differs in the gradient" in run.text()

@@ -95,7 +95,8 @@ def optimizers(net):
         return [torch.optim.SGD([{"params": matrices}, others], momentum=0.9, **shared)]
     if METHOD == "adamw":
         return [torch.optim.AdamW([{"params": matrices}, others], betas=(0.9, 0.95), **shared)]
-    torch.Tensor.bfloat16 = torch.Tensor.clone  # torch's Newton-Schulz iteration, but in fp32
+    # This gives torch's Newton-Schulz iteration in fp32. Its releases cast in different ways.
+    torch.Tensor.bfloat16, torch.bfloat16 = torch.Tensor.clone, torch.float32
     muon = torch.optim.Muon(matrices, momentum=0.9, adjust_lr_fn="match_rms_adamw", **shared)
     return [muon, torch.optim.AdamW([others], betas=(0.9, 0.95), **shared)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import gc
 import io
@@ -17,6 +18,8 @@ from teson.common.file_events import muted
 from teson.launch.compat import Original
 from teson.launch.files.interception import intercepting, paths_in
 
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_MFD_CLOEXEC = 1
 _STREAMS = (io.TextIOWrapper, io.BufferedWriter, io.FileIO)
 # These modules only pass a call of `open` on.
 _PASSING_ON = ("pathlib", "teson.common.dependency", "teson.launch.files.repeats")
@@ -28,13 +31,21 @@ class _Log(NamedTuple):
     is_diverted: bool = False
 
 
+def _file_in_memory() -> int:
+    """Returns a new descriptor. conda's builds of Python lack `os.memfd_create`."""
+    descriptor: int = _LIBC.memfd_create(b"log", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 class _Scratch:
     """Takes the writes to one file. It is as long as that file, since a CSV writer may add a header
     to an empty one."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.descriptor = os.memfd_create("log")
+        self.descriptor = _file_in_memory()
         weakref.finalize(self, os.close, self.descriptor)
         self._start = os.path.getsize(path)
         os.ftruncate(self.descriptor, self._start)

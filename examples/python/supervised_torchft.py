@@ -73,6 +73,7 @@ class Trainer(Actor):
             loss = (model(inputs) - inputs.abs().sum(1, keepdim=True)).square().mean()
             (loss / RANKS).backward()
             for parameter in model.parameters():
+                assert parameter.grad is not None
                 dist.all_reduce(parameter.grad)  # within the group
                 manager.allreduce(parameter.grad).wait()  # between groups
             optimizer.step()  # only if the step commits

@@ -27,7 +27,7 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.99**step
 
 
 def save(step: int) -> None:
-    rng_states = [None] * dist.get_world_size()
+    rng_states: list[object] = [None] * dist.get_world_size()
     dist.all_gather_object(rng_states, torch.get_rng_state())
     if rank == 0:
         state = {

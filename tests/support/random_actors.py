@@ -4,6 +4,7 @@ Its answer describes the whole graph, with its order and its shared parts. The s
 Python, which is never saved, gives the expected answers."""
 
 import array
+import builtins
 import collections
 import dataclasses
 import datetime
@@ -25,7 +26,8 @@ from teson.actor import Actor, endpoint
 
 Pair = collections.namedtuple("Pair", "left right")
 ARRAYS = torch.Tensor, numpy.ndarray
-IMMUTABLE = tuple, frozenset, types.MethodType, functools.partial
+FROZEN_DICT = getattr(builtins, "frozendict", dict)
+IMMUTABLE = tuple, frozenset, *{FROZEN_DICT} - {dict}, types.MethodType, functools.partial
 OBJECTS_MAX = 120
 
 
@@ -74,6 +76,7 @@ def new_value(dice):
         lambda: list(range(40)),
         lambda: Pair([], {}),
         lambda: ([], number),
+        lambda: FROZEN_DICT(items=[], number=number),
         lambda: torch.arange(12, dtype=dice.choice([torch.float32, torch.int16])).view(3, 4),
         lambda: numpy.arange(12.0).reshape(4, 3),
         lambda: dice.choice([random.Random, numpy.random.default_rng])(number),
@@ -86,7 +89,7 @@ def entries(value):
     """Returns the keys and values of anything that refers to other objects."""
     if isinstance(value, queue.Queue):
         return list(enumerate(value.queue))
-    if isinstance(value, (dict, collections.UserDict)):
+    if isinstance(value, (dict, collections.UserDict, FROZEN_DICT)):
         return list(value.items())
     if isinstance(value, (list, tuple, collections.deque)):
         return list(enumerate(value))

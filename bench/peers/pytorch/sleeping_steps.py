@@ -49,7 +49,7 @@ def main() -> None:
         for _ in range(steps):
             layers[0](torch.randn(64, 8)).square().mean().backward()
             time.sleep(seconds)
-            dist.all_reduce(layers[0].weight.grad)
+            dist.all_reduce(layers[0].weight.grad)  # type: ignore[arg-type]
             optimizer.step()
             optimizer.zero_grad()  # Only one layer goes on, so that the script adds little noise.
 

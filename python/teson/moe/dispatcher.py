@@ -96,7 +96,7 @@ class Dispatcher(abc.ABC):
             autocast = str(torch.get_autocast_dtype(rows.device.type)) if is_mixed else None
             request = Request(number, counts, autocast)
             rows = rows.to(weights[0].dtype)
-            outputs: torch.Tensor = _AllToAll.apply(self, request, rows, *weights)  # type: ignore[no-untyped-call]
+            outputs: torch.Tensor = _AllToAll.apply(self, request, rows, *weights)
             return outputs
 
         return compute

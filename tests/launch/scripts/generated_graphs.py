@@ -24,10 +24,11 @@ for n in job.steps(range(12)):
     print("RESULT", n, zlib.crc32(repr(graph.step(f"{seed} {{n}}")).encode()))
 print("RESULT", graph.seen_by_closure())
 """
-# Outside kept state, a restart may copy a tuple.
+# Outside kept state, a restart may copy a tuple or a frozendict.
 UNKEPT = """
 put = random_actors.put
 def put_unshared(holder, value, dice):
+    value = dict(value) if type(value).__name__ == "frozendict" else value
     put(holder, [*value] if isinstance(value, (tuple, frozenset)) else value, dice)
 random_actors.put = put_unshared
 graph = RandomGraph(seed)

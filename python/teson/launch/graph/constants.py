@@ -15,6 +15,7 @@ from typing import Any
 import numpy
 import torch
 
+from teson.common.encoding.codec import FROZEN_DICTS
 from teson.launch.state.variables import ATOMS
 
 _CLASSES = (
@@ -71,6 +72,8 @@ def is_constant(value: object) -> bool:
 
 
 def is_immutable(value: Any) -> bool:
+    if type(value) in FROZEN_DICTS:
+        return is_immutable(tuple(value.items()))
     if isinstance(value, tuple):
         return all(map(is_immutable, value))
     return type(value) in ATOMS or is_constant(value)
@@ -91,6 +94,8 @@ def are_same(left: Any, right: Any) -> bool:
     """Whether both are one object, or immutable and equal."""
     if left is right or type(left) is not type(right):
         return left is right
+    if type(left) in FROZEN_DICTS:
+        return are_same(tuple(left.items()), tuple(right.items()))
     if isinstance(left, tuple):
         return len(left) == len(right) and all(map(are_same, left, right))
     if isinstance(left, (float, numpy.generic)):  # `==` fails for NaN.

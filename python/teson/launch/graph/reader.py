@@ -13,7 +13,7 @@ import io
 import os
 import pickle
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy
@@ -208,12 +208,12 @@ class GraphReader:
             set_layout.arrange(elements, order, set_layout.Layout(slots, finger))
         return elements
 
-    def _load_frozendict(self, entries: list[tuple[object, object]]) -> object:
+    def _load_frozendict(self, entries: tuple[tuple[object, object], ...]) -> object:
         if not codec.FROZEN_DICTS:
             raise Refusal("the checkpoint has a frozendict; resume with Python 3.15 or newer")
         return codec.FROZEN_DICTS[0](entries)
 
-    def _load_objects(self, shape: tuple[int, ...], items: list[object]) -> object:
+    def _load_objects(self, shape: tuple[int, ...], items: Sequence[object]) -> object:
         return numpy.fromiter(items, object, len(items)).reshape(shape)
 
     def _load_sparse(self, indices: torch.Tensor, values: torch.Tensor, shape: Any) -> object:

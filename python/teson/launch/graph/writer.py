@@ -182,7 +182,9 @@ def _needed_name_of(cls: type) -> str:
 
 
 def _describe_immutable(value: Any) -> Id | None:
-    """Returns the persistent id of an object that is made from its parts, if it is one."""
+    """Returns the persistent id of an object that is made from its parts, if it is one.
+
+    Parts that may lead back to the object go in a tuple, since a list would still be empty."""
     cls = type(value)
     if constants.is_constant(value):
         try:
@@ -200,9 +202,9 @@ def _describe_immutable(value: Any) -> Id | None:
     if cls is frozenset:
         return "frozenset", list(value), *set_layout.layout_of(value)
     if cls in codec.FROZEN_DICTS:
-        return "frozendict", list(value.items())
+        return "frozendict", tuple(value.items())
     if cls is numpy.ndarray and value.dtype == object:
-        return "objects", value.shape, list(value.flat)
+        return "objects", value.shape, tuple(value.flat)
     if cls is torch.Tensor and value.layout == torch.sparse_coo:
         merged = value.detach().coalesce()
         return "sparse", merged.indices(), merged.values(), tuple(value.shape)

@@ -172,17 +172,17 @@ class _Gather(torch.autograd.Function):
 
 def joined(own: Tensor, length: int) -> Tensor:
     """Returns the tensor of `length` tokens of which each rank has given its `own`."""
-    return _Join.apply(own, length)  # type: ignore[no-any-return, no-untyped-call]
+    return _Join.apply(own, length)  # type: ignore[no-any-return]
 
 
 def own_tokens(tensor: Tensor) -> Tensor:
     """Returns this rank's tokens of a SplitTensor, or of a tensor that is equal on all ranks."""
-    return _Cut.apply(tensor)  # type: ignore[no-any-return, no-untyped-call]
+    return _Cut.apply(tensor)  # type: ignore[no-any-return]
 
 
 def gathered(tensor: Tensor) -> Tensor:
     """Returns a SplitTensor as an ordinary tensor."""
-    return _Gather.apply(tensor)  # type: ignore[no-any-return, no-untyped-call]
+    return _Gather.apply(tensor)  # type: ignore[no-any-return]
 
 
 def is_split(value: object) -> bool:

@@ -127,9 +127,9 @@ def all_tokens(own: Tensor, length: int) -> Tensor:
     """Gathers the tokens for code that computes something else on each rank."""
     if own.ndim != 3 or own.size(TOKENS) != group.current.sizes(length)[group.current.rank]:
         raise ValueError("a sublayer takes other tokens than its block")
-    return _AllGather.apply(own, length)  # type: ignore[no-any-return, no-untyped-call]
+    return _AllGather.apply(own, length)  # type: ignore[no-any-return]
 
 
 def summed_own_tokens(term: Tensor) -> Tensor:
     """Adds the ranks' terms in fp32 and in a fixed order, and returns this rank's tokens."""
-    return _ReduceScatter.apply(term)  # type: ignore[no-any-return, no-untyped-call]
+    return _ReduceScatter.apply(term)  # type: ignore[no-any-return]

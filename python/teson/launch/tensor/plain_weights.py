@@ -231,7 +231,7 @@ def linear_on_piece(input: Tensor, weight: ShardedTensor, bias: Tensor | None, c
     values = _read(read, part).view(target).view(rows, -1)
     if weight.requires_grad and torch.is_grad_enabled():
         piece = storage.group.rank % cut.pieces
-        values = _AttachPiece.apply(weight, [values], cut, piece)  # type: ignore[no-untyped-call]
+        values = _AttachPiece.apply(weight, [values], cut, piece)
     if active_hooks():  # A checkpointed region keeps its pieces from the recomputation on.
         return functional.linear(input, values, bias)
     with _gathering_again(read, part, memory_of(values)):

@@ -32,7 +32,7 @@ def call_gathered(graph: Callable[..., Any], *arguments: Any, frees: bool, compa
     if not sharded:
         return graph(*arguments)
     with torch.inference_mode(False):  # Inference tensors have no version counter.
-        gathered = {each: _Gather.apply(each) for each in sharded}  # type: ignore[no-untyped-call]
+        gathered = {each: _Gather.apply(each) for each in sharded}
     origins = {memory_of(values): each for each, values in gathered.items()}
     before = {each: values.detach().clone() for each, values in gathered.items() if compares}
     with _saving_sharded(origins) if frees else nullcontext():

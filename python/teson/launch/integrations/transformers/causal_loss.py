@@ -85,7 +85,7 @@ def _causal_loss(
         raise ValueError(f"the loss got logits for {len(rows)} tokens, but {len(targets)} labels")
     if rows.requires_grad:  # The script may change its logits in place before the backward pass.
         rows = rows.clone()
-    by_token = _TokenLosses.apply(rows, targets, ignore_index)  # type: ignore[no-untyped-call]
+    by_token = _TokenLosses.apply(rows, targets, ignore_index)
 
     # With one class, nll_loss adds the same numbers in the same order as with all classes.
     classes = (targets == ignore_index).long()

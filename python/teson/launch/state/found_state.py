@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 import os
 from collections.abc import Hashable, Iterator
-from types import FunctionType, ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy
@@ -258,6 +258,8 @@ class FoundState:
             keys = [WHOLE] if is_whole else holder.changes
             for key in keys:
                 value = holder.value if type(holder) in (Array, Cursor) else holder.get(key)
+                if key == "step" and _is_method_of_optimizer(holder.value, value):
+                    continue  # Under fp16, Accelerate puts that method back after each update.
                 is_kept = memory_of(value) in kept and not holder.is_namespace
                 if id(holder.value) in modules:  # The registry saves a module's numeric attributes.
                     is_activation = getattr(value, "grad_fn", None) is not None
@@ -373,6 +375,11 @@ class FoundState:
             if not first or first != _checksum(holder):
                 doubtful.append(holder)
         return [each.name() for each in doubtful]
+
+
+def _is_method_of_optimizer(optimizer: object, value: Any) -> bool:
+    is_method = type(value) is MethodType and value.__self__ is optimizer
+    return is_method and issubclass(type(optimizer), torch.optim.Optimizer)
 
 
 def _checksum(holder: Holder) -> Checksum | None:

@@ -158,6 +158,13 @@ TORCHDATA = Dependency(
     without="a restarted worker may not find its place in a StatefulDataLoader",
     since="0.8",
 )
+STREAMS = Dependency(
+    "datasets",
+    "5.2 to 5.3",
+    {"datasets.iterable_dataset:IterableDataset": "self._starting_state_dict="},
+    without="the epochs after a restart may lack a stream's first rows",
+    since="5.2",
+)
 DYNAMO = Dependency(
     "torch",
     "2.7 to 2.16",

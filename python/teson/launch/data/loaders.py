@@ -17,9 +17,9 @@ import itertools
 import weakref
 from collections.abc import Callable, Container, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from teson.launch import NamedObjects, StateDict
 from teson.launch.compat import Original
@@ -31,9 +31,6 @@ from .schedules import DataSchedule
 from .starter import PassStarter
 from .streams import note_pass
 from .tape import Tape, TapedIterator
-
-if TYPE_CHECKING:
-    from torch.utils.data import DataLoader
 
 journals = weakref.WeakValueDictionary[str, "LoaderJournal"]()
 _made = collections.Counter[str]()

@@ -10,9 +10,10 @@ import inspect
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from teson.launch import NamedObjects, StateDict
 from teson.launch.runtime import randomness
@@ -23,9 +24,6 @@ from teson.launch.state.variables import Variable, is_user_object, uses_of, walk
 
 from .loaders import LoaderJournal, LoaderPass, journals
 from .tape import Tape, TapedIterator
-
-if TYPE_CHECKING:
-    from torch.utils.data import DataLoader
 
 _VARIABLES_MAX = 4000
 _USES_MAX = 400

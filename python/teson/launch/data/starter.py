@@ -14,7 +14,7 @@ from teson.launch.compat import Original
 from teson.launch.runtime import randomness
 
 from .persistent_workers import WorkerProbe
-from .streams import is_stream, note_pass
+from .streams import is_stream, load_state, note_pass
 
 
 class PassStarter:
@@ -46,7 +46,7 @@ class PassStarter:
 
     def load_cursor(self, cursor: StateDict) -> None:
         """Makes only the next pass begin at `cursor`, a `state_dict` of `stateful_source`."""
-        self.stateful_source().load_state_dict(cursor)
+        load_state(self.stateful_source(), cursor)
         self._has_cursor = bool(cursor)
 
     def is_primed(self) -> bool:

@@ -4,10 +4,10 @@ Such a stream begins every pass at the last state that it has loaded. A restart 
 stream must clear that state, or all later epochs would lose their first rows.
 """
 
-from __future__ import annotations
-
 import weakref
+from typing import Any
 
+from teson.launch import StateDict
 from teson.launch.state.variables import Variable, walk
 
 _VARIABLES_MAX = 400
@@ -29,4 +29,12 @@ def note_pass(dataset: object, has_cursor: bool) -> None:
             _sought.add(stream)
         elif stream in _sought:
             _sought.remove(stream)
-            stream.load_state_dict({})
+            load_state(stream, {})
+
+
+def load_state(source: Any, cursor: StateDict) -> None:
+    """An empty `cursor` means the start, which `datasets` does not accept since its release 5.3."""
+    if cursor or not is_stream(source):
+        source.load_state_dict(cursor)
+    else:
+        source._starting_state_dict = None

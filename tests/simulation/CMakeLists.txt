@@ -89,6 +89,8 @@ list(APPEND seeds 913)
 list(APPEND seeds 7471140)
 # A worker spins right after a first step that blocking connections have made long.
 list(APPEND seeds 270105010902)
+# The controller dies after a rollback has set the only checkpoint aside.
+list(APPEND seeds 270108100748)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

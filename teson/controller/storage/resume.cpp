@@ -1,6 +1,8 @@
 #include "teson/controller/storage/resume.h"
 
 #include <algorithm>
+#include <string>
+#include <system_error>
 #include <utility>
 #include <vector>
 
@@ -8,6 +10,7 @@
 
 #include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
+#include "teson/checkpoint/names.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/records.h"
@@ -18,12 +21,20 @@ namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
 
-// Whether the run has written a checkpoint, and has not gone back to its start since.
+bool is_set_aside(const fs::path& path) {
+  const auto renamed = std::string(checkpoint::damaged_prefix) + path.filename().string();
+  std::error_code code;
+  return fs::exists(path.parent_path() / renamed, code) ||
+         fs::exists(path / checkpoint::damaged_manifest_name, code);
+}
+
+// Whether the run has written a checkpoint, and has not gone back to its start since. A controller
+// may die in a rollback, between setting all checkpoints aside and recording the new start.
 bool has_saved(const job::Config& config) {
   const auto events = job::read_event_records(job::RunPaths{job::run_dir(config)}.events());
   bool has_one = false;
   for (const auto& event : events.value_or(std::vector<job::EventRecord>())) {
-    if (event.kind == job::EventKind::checkpoint) has_one = true;
+    if (event.kind == job::EventKind::checkpoint) has_one = !is_set_aside(event.cause);
     if (event.kind == job::EventKind::resumed && event.step == 0) has_one = false;
   }
   return has_one;

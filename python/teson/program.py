@@ -6,6 +6,7 @@ teson/console/python_caller.h is the other side.
 from __future__ import annotations
 
 import ctypes
+import functools
 import json
 import os
 import pathlib
@@ -22,6 +23,15 @@ _USAGE_ERROR, _INTERRUPTED = 2, 130  # cluster::ExitStatus
 _PR_SET_PDEATHSIG = 1
 _RLIMIT_LOCKS = 10
 _prctl = ctypes.CDLL(None).prctl
+
+
+@functools.cache
+def hash_function(name: str) -> Any:
+    """Returns a function of the library that takes an address and a size, and gives 64 bits."""
+    function = ctypes.CDLL(str(LIBRARY))[name]
+    function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
+    function.restype = ctypes.c_uint64
+    return function
 
 
 def program_environment(

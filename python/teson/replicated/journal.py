@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import dataclasses
 import enum
 import fcntl
-import functools
 import os
 import struct
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from teson.program import LIBRARY
+from teson.program import hash_function
 
 _MAGIC = b"TESONJR1"
 _FIELDS = struct.Struct("<8sQQQQ")  # the magic, kind, call number, payload size and its checksum
@@ -62,21 +60,13 @@ class _Segment:
         self.charged_bytes += max(record.size, RECORD_BYTES_MIN)
 
 
-@functools.cache
-def _hash_function() -> Any:
-    function = ctypes.CDLL(str(LIBRARY)).teson_hash
-    function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    function.restype = ctypes.c_uint64
-    return function
-
-
 def checksum(data: bytes) -> int:
     """Returns the XXH3-64 hash, as in checkpoints."""
-    return int(_hash_function()(data, len(data)))
+    return int(hash_function("teson_hash")(data, len(data)))
 
 
 def checksum_at(address: int, size: int) -> int:
-    return int(_hash_function()(address, size))
+    return int(hash_function("teson_hash")(address, size))
 
 
 def _header(kind: Kind, number: int, payload: bytes) -> bytes:

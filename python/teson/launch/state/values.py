@@ -30,7 +30,7 @@ from teson.launch.state.variables import ATOMS
 from teson.launch.tensor.elements import SMALL_BYTES, dense, is_ordinary
 from teson.launch.tensor.shard_group import Owner, ShardGroup, ranks_of
 from teson.launch.tensor.sharded_tensor import ShardedTensor
-from teson.program import LIBRARY
+from teson.program import hash_function
 
 Digests = dict[str, int]  # by the name of what was digested
 TensorNames = dict[torch.Tensor, str]  # tensors by identity, with their names for messages
@@ -435,20 +435,12 @@ def _alike_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
     return codec.Columns([each[_LENGTH_BYTES:start] for each in results], tensors_of).decode()
 
 
-@functools.cache
-def _hash_function() -> Any:
-    function = ctypes.CDLL(str(LIBRARY)).teson_hash
-    function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    function.restype = ctypes.c_uint64
-    return function
-
-
 def hash_text(text: str) -> int:
     return hash_bytes(text.encode(errors="replace"))
 
 
 def hash_bytes(data: bytes) -> int:
-    return int(_hash_function()(data, len(data)))
+    return int(hash_function("teson_hash")(data, len(data)))
 
 
 def digest(value: object, tensors: list[torch.Tensor] | None = None) -> int:
@@ -471,11 +463,11 @@ def _describe(found: list[torch.Tensor] | None, leaf: object) -> Any:
         return leaf.shape
     if isinstance(leaf, torch.Tensor):
         elements = dense(leaf).cpu()
-        return leaf.shape, _hash_function()(elements.data_ptr(), elements.nbytes)
+        return leaf.shape, hash_function("teson_hash")(elements.data_ptr(), elements.nbytes)
     if isinstance(leaf, numpy.ndarray) and not leaf.dtype.hasobject:
         needs_copy = type(leaf) is not numpy.ndarray or not leaf.flags.c_contiguous
         data = leaf.tobytes() if needs_copy else leaf.ctypes.data
-        return leaf.shape, _hash_function()(data, leaf.nbytes)
+        return leaf.shape, hash_function("teson_hash")(data, leaf.nbytes)
     if isinstance(leaf, (queue.Queue, queue.SimpleQueue)):
         return leaf.qsize()
     if hasattr(type(leaf), "_teson_identity"):  # a batch that has not been loaded

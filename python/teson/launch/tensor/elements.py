@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import collections
 import ctypes
-import functools
 from collections.abc import Iterable
 from typing import Any
 
 import torch
 
-from teson.program import LIBRARY
+from teson.program import hash_function
 
 from .sharded_tensor import ShardedTensor, full_tensor
 
@@ -46,7 +45,7 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
         is_small = is_ordinary(local) and local.nbytes < SMALL_BYTES
         # torch's sum is faster only where it has several threads to share the work.
         if _is_plain_memory(local) and (is_small or torch.get_num_threads() == 1):
-            total = _native_checksum()(local.data_ptr(), local.nbytes)
+            total = hash_function("teson_checksum")(local.data_ptr(), local.nbytes)
             sums[index] = ctypes.c_int64(total).value
             continue
         batches[(local.shape, local.dtype, local.device) if is_small else index][index] = local
@@ -86,11 +85,3 @@ def _checksums_of_batch(tensors: list[torch.Tensor]) -> torch.Tensor:
         return rows.sum(1)
     sums = rows[:, :size].flatten().view(torch.int64).view(count, -1).sum(1)
     return sums if size == rows.shape[1] else sums + rows[:, size:].sum(1)
-
-
-@functools.cache
-def _native_checksum() -> Any:
-    function = ctypes.CDLL(str(LIBRARY)).teson_checksum
-    function.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    function.restype = ctypes.c_uint64
-    return function

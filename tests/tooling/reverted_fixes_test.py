@@ -41,7 +41,7 @@ BUGS = {
     ),
     "8b06191c-later_epochs_lose_rows": Bug(
         file="launch/data/streams.py",
-        fixed="stream.load_state_dict({})",
+        fixed="load_state(stream, {})",
         reverted="pass",
         test=f"{RESTARTS}[streams]",
         symptom=r'count\("STOPPED"\) == len',  # The shortened run ends before its second stop.

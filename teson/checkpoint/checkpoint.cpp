@@ -198,6 +198,10 @@ bool is_gone(const fs::path& path) {
   return is_present(path) == false;
 }
 
+fs::path aside_of(const fs::path& checkpoint) {
+  return checkpoint.parent_path() / (std::string(damaged_prefix) + checkpoint.filename().string());
+}
+
 bool is_removed(const Disk& disk, const fs::path& checkpoint) {
   return is_gone(disk.traits().has_folders ? checkpoint : checkpoint / manifest_file_name);
 }
@@ -475,7 +479,7 @@ Result<fs::path> Store::set_aside(const fs::path& path) const {
     TESON_TRY_VOID(disk_.rename(path / manifest_file_name, path / damaged_manifest_name));
     return path;
   }
-  fs::path aside = path.parent_path() / (std::string(damaged_prefix) + path.filename().string());
+  fs::path aside = aside_of(path);
   if (is_gone(path)) return aside;
   // An earlier one of the same name is kept too.
   if (!is_gone(aside)) aside += fmt::format("-{:016x}", entropy64());
@@ -483,6 +487,10 @@ Result<fs::path> Store::set_aside(const fs::path& path) const {
   if (!renamed && !is_gone(path)) return fail(renamed.error());
   TESON_TRY_VOID(disk_.sync_folder(root_));
   return aside;
+}
+
+bool Store::has_set_aside(const fs::path& path) const {
+  return !is_gone(disk_.traits().has_folders ? aside_of(path) : path / damaged_manifest_name);
 }
 
 Result<std::vector<fs::path>> Store::remove_old(std::size_t keep, Verify newest) const {

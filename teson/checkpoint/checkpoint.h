@@ -200,6 +200,8 @@ class Store {
   /// Renames a damaged one to "damaged-…", which no reader looks at and nobody removes; returns the
   /// new path. One that is already gone is no error.
   Result<std::filesystem::path> set_aside(const std::filesystem::path& path) const;
+  /// Whether `set_aside` has kept a checkpoint that was at `path`.
+  bool has_set_aside(const std::filesystem::path& path) const;
 
   /// Removes all but the newest `keep` (at least 1) complete ones. Before it removes anything, the
   /// newest kept one is verified; damaged ones count for nothing, and stay. Where

@@ -28,13 +28,14 @@ enum class FailureKind : std::uint8_t {
   other,
 };
 
-/// What a warning is about, if a program may want to act on it.
+/// What a warning is about, if a program may want to act on it, or else why the run need not fail.
 enum class Topic : std::uint8_t {
   checkpoint_failed,
   storage_stalled,
   host_faulty,  ///< The host is handed in for repair. The console has already said why.
   waiting_for_host,
   resume_differs,
+  stopping,  ///< The session is about to end, and its status will say why.
   // These are the only reasons for which a job goes on after any other warning.
   cost,               ///< The result is right, but takes more time or room.
   not_checked,        ///< Nothing contradicts the result, but Tesón cannot confirm it.

@@ -130,7 +130,7 @@ Result<std::string> prometheus_text(const fs::path& run) {
   text.describe("failures_by_kind_total", "counter", "The same failures, by a fixed set of kinds.");
   for (const auto& [kind, count] : kinds)
     text.add("failures_by_kind_total", count, "kind", label_of(kind));
-  text.describe("warnings_total", "counter", "Warnings that have a topic.");
+  text.describe("warnings_total", "counter", "Warnings by topic.");
   for (const auto& [topic, count] : topics)
     text.add("warnings_total", count, "topic", enum_name(topic));
   text.describe("sick_machine", "gauge", "1 for each host that was found unhealthy.");

@@ -78,6 +78,7 @@ void Audits::on_states_differ(const job::StateReport& report) {
              report.step)});
   }
   run_.journal.warning(
+      job::Topic::cost,
       "{} in weights or optimizer state (found in step {}): the memory of a machine may be faulty. "
       "All go back to a state from before",
       report.replicas.empty()
@@ -150,6 +151,7 @@ void Audits::on_audit(const job::AuditReport& report) {
   begin_rollback(report.clean_step);
   run_.journal.audited(report, verdict.text);
   run_.journal.warning(
+      job::Topic::cost,
       "silent data corruption: {}. {}; rolling back to a checkpoint no later than that", finding_,
       clean_step_text(run_.paths, report.clean_step));
   if (!may_roll_back(verdict)) return fail_for_too_many();
@@ -173,7 +175,7 @@ bool Audits::accept_completion(std::int64_t step) {
     fail_run(text + ". An audit takes two replicas");
     return false;
   }
-  run_.journal.warning(text + "; rolling back to repeat them");
+  run_.journal.warning(job::Topic::cost, text + "; rolling back to repeat them");
   repeats_unaudited_ = true;
   dismiss_all({}, "");
   return false;
@@ -262,8 +264,8 @@ void Audits::warn_of_unaudited_end() {
         "length, and do not leave it early";
   }
   if (serves_calls) need = "a later step on two replicas, and the actor has stopped before one";
-  run_.journal.warning("steps {} to {} were not audited, which takes {}", *audited_step_ + 1, last,
-                       need);
+  run_.journal.warning(job::Topic::not_checked, "steps {} to {} were not audited, which takes {}",
+                       *audited_step_ + 1, last, need);
 }
 
 void Audits::begin_rollback(std::int64_t clean_step) {
@@ -272,8 +274,9 @@ void Audits::begin_rollback(std::int64_t clean_step) {
   const auto saved =
       write_file_atomic(run_.paths.dir / rollback_marker, std::to_string(*clean_step_));
   if (!saved)
-    run_.journal.warning("a later session would not finish this rollback: " +
-                         saved.error().message);
+    run_.journal.warning(
+        job::Topic::not_checked,
+        "a later session would not finish this rollback: " + saved.error().message);
 }
 
 Result<void> Audits::finish_rollback() {

@@ -23,7 +23,7 @@ void BucketProbes::tick() {
     const std::string text = "host '" + host + "' cannot use the bucket: " + result.error().message;
     if (!parts_.context.first_commit)
       return parts_.stops.end_at_once({.reason = text, .users_mistake = true});
-    parts_.context.journal.warning(job::Topic::checkpoint_failed, text, host);
+    parts_.context.journal.warning_about(host, job::Topic::checkpoint_failed, text);
   }
 }
 

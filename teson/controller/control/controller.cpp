@@ -78,8 +78,8 @@ class Controller::Observer final : public job::RunObserver {
   void checkpoint_damaged(const job::DamagedCheckpoint& report) override {
     post([=](Controller& self) {
       if (!self.damaged_.insert(report.path).second) return;
-      self.run_.journal.warning(
-          pass_over(checkpoint_store(self.run_.config), {report.path, report.reason}));
+      self.run_.journal.warning(job::Topic::cost, pass_over(checkpoint_store(self.run_.config),
+                                                            {report.path, report.reason}));
     });
   }
   void starting(const job::StartReport& report) override {
@@ -175,7 +175,7 @@ Result<void> Controller::start() {
   options.on_actor_failure = queue_.relay(&Controller::on_actor_failure, this);
   options.on_host_lost = queue_.relay([this](const std::string& why) {
     host_lost_at_ = now();
-    if (!run_.is_ending) run_.journal.warning(why);
+    if (!run_.is_ending) run_.journal.warning(job::Topic::cost, why);
   });
   options.launcher = options_.launcher ? options_.launcher : actor::relaying_launcher();
   options.host_heartbeat = run_.timeouts().ping();
@@ -187,7 +187,9 @@ Result<void> Controller::start() {
     parts_.cordon.recall();
     TESON_TRY_VOID(workers_.open_hosts(
         parts_.cordon.remembered().names(),
-        {.say = queue_.relay([this](const std::string& line) { run_.journal.warning(line); }),
+        {.say = queue_.relay([this](const std::string& line) {
+           run_.journal.warning(job::Topic::not_checked, line);
+         }),
          .sick = queue_.relay(&Cordon::on_unhealthy, &parts_.cordon),
          .recovered = queue_.relay(&Cordon::on_recovered, &parts_.cordon),
          .rejected = queue_.relay(&HostSupply::on_rejected, &parts_.supply),
@@ -226,8 +228,9 @@ void Controller::serve_admin() {
                             return workers_.system().serve_admin(address, sizes);
                           });
   if (!served)
-    run_.journal.warning("teson ps, trace, stacks, scale and drain will not find this run: " +
-                         served.error().message);
+    run_.journal.warning(job::Topic::cost,
+                         "teson ps, trace, stacks, scale and drain will not find this run: " +
+                             served.error().message);
 }
 
 // It does nothing while hosts are still joining.
@@ -254,8 +257,8 @@ Result<void> Controller::start_workers() {
       const char* const hint = is_node_0 ? ". This launcher is node 0; if another one prints this "
                                            "too, check its --node-rank and its endpoint"
                                          : "";
-      run_.journal.warning("{}. To begin with fewer, give {}{}", joined.error().message, remedy,
-                           hint);
+      run_.journal.warning(job::Topic::cost, "{}. To begin with fewer, give {}{}",
+                           joined.error().message, remedy, hint);
     }
     if (!joined) return {};
     hosts = std::move(*joined);
@@ -282,7 +285,7 @@ Result<void> Controller::start_workers() {
   auto spawned = workers_.spawn(hosts, parts_.groups.size(), parts_.scaling.slots_max());
   if (!spawned && hosts && spawned.error().kind == ErrorKind::disconnected) {
     // A host is lost again: on with the next that joins.
-    run_.journal.warning(spawned.error().message);
+    run_.journal.warning(job::Topic::cost, spawned.error().message);
     return {};
   }
   TESON_TRY_VOID(spawned);
@@ -369,7 +372,8 @@ void Controller::restart_due() {
   const auto remade = folder_.restore_sockets();
   if (!remade) return parts_.stops.give_up("starting a process again: " + remade.error().message);
   if (*remade) {
-    run_.journal.warning("the folder of sockets, '{}', was removed; it is made again",
+    run_.journal.warning(job::Topic::cost,
+                         "the folder of sockets, '{}', was removed; it is made again",
                          folder_.socket_folder().string());
     serve_admin();
     lighthouse_.schedule_restart();
@@ -394,7 +398,8 @@ void Controller::finish() {
     queue_.run_until(now() + last_tick_interval);
   if (profile_) finish_profile();
   if (workers_.exist()) workers_.mesh().stop();
-  if (run_.is_folder_stalled) run_.journal.warning("the last records wait for the run folder");
+  if (run_.is_folder_stalled)
+    run_.journal.warning(job::Topic::cost, "the last records wait for the run folder");
   if (workers_.hosts()) {
     workers_.hosts()->copies().wait();
     queue_.run_until(now());  // what is to be said of them
@@ -410,7 +415,8 @@ void Controller::finish() {
   console::RetryNotice notice;
   while (evaluation_ && evaluation_->tick(/*training_goes_on=*/false)) {
     if (notice.failed("", now()))
-      run_.journal.warning("measuring the last validation loss; Ctrl-C ends without it");
+      run_.journal.warning(job::Topic::cost,
+                           "measuring the last validation loss; Ctrl-C ends without it");
     queue_.run_until(now() + last_tick_interval);
   }
   if (evaluation_) evaluation_->finish();
@@ -492,7 +498,7 @@ void Controller::on_first_commit() {
     run_.journal.placed(host, placed);
   const auto warning =
       idle_cores_warning(run_.config, parts_.groups.in_use(), host_loads(parts_.groups));
-  if (!warning.empty()) run_.journal.warning(warning);
+  if (!warning.empty()) run_.journal.warning(job::Topic::cost, warning);
 }
 
 void Controller::on_checkpoint(job::CheckpointReport report) {
@@ -545,7 +551,7 @@ void Controller::on_actor_failure(const actor::ActorFailure& failure) {
     return parts_.stops.give_up(text + ". Rebuild the worker program against this version of Tesón",
                                 /*users_mistake=*/true);
   }
-  run_.journal.warning(text);
+  run_.journal.warning(job::Topic::cost, text);
 }
 
 void Controller::on_worker_exit(const actor::ProcExit& exit) {

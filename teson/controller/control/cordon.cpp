@@ -63,6 +63,7 @@ void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, 
   auto& alike = hosts_by_symptom_[symptom];
   if (!alike.insert(host).second || std::ssize(alike) != std::max(run_.hosts.count, 2)) return;
   run_.journal.warning(
+      job::Topic::cost,
       "{} hosts fail alike, so suspect the installation or the job rather than the hosts. Run "
       "`teson doctor` on one of them; `--health observe` uses them regardless",
       alike.size());
@@ -87,7 +88,8 @@ void Cordon::remember(const std::string& host, const std::string& why) {
   only_recalled_.erase(host);
   if (!bad_hosts_.entries().contains(host)) to_hand_in_[host] = why;
   if (const auto added = bad_hosts_.add(host, run_.furthest_step(), why); !added)
-    run_.journal.warning("later sessions will not know of this bad host: " + added.error().message);
+    run_.journal.warning(job::Topic::cost,
+                         "later sessions will not know of this bad host: " + added.error().message);
   hand_in();
 }
 
@@ -100,12 +102,13 @@ void Cordon::hand_in() {
   for (const auto& [host, why] : std::exchange(to_hand_in_, {})) {
     if (!bad_hosts_.entries().contains(host)) continue;
     if (std::ssize(handed_in_.entries()) >= limit && !handed_in_.entries().contains(host)) {
-      run_.journal.warning("host '{}' is not reported as faulty, since {} others were within a day",
+      run_.journal.warning(job::Topic::cost,
+                           "host '{}' is not reported as faulty, since {} others were within a day",
                            host, limit);
       continue;
     }
     (void)handed_in_.add(host, run_.furthest_step(), why);  // this session counts it in any case
-    run_.journal.warning(job::Topic::host_faulty, why, host);
+    run_.journal.warning_about(host, job::Topic::host_faulty, why);
   }
 }
 
@@ -113,7 +116,8 @@ void Cordon::hand_in() {
 void Cordon::recall() {
   if (run_.hosts.health == HealthMode::ignore) return;
   for (const auto& [host, entry] : bad_hosts_.entries()) {
-    run_.journal.warning("machine '{}' is used after all others: {}", host, entry.reason);
+    run_.journal.warning(job::Topic::cost, "machine '{}' is used after all others: {}", host,
+                         entry.reason);
     add(host, Reason::unhealthy);
     if (run_.acts_on_health()) only_recalled_.insert(host);
   }

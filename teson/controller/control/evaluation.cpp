@@ -52,7 +52,8 @@ void Evaluation::finish() {
     return store.best();
   });
   if (!best)
-    return run_.journal.warning("old checkpoints were not removed: " + best.error().message);
+    return run_.journal.warning(job::Topic::cost,
+                                "old checkpoints were not removed: " + best.error().message);
   if (!best->empty())
     run_.journal.show(fmt::format("best checkpoint: {}", best->front().path.string()));
 }
@@ -125,7 +126,7 @@ void Evaluation::take(Result<double> loss) {
       kind == ErrorKind::disconnected && !is_superseded && ++measured_.tries < tries_max;
   if (again) waiting_.push_front(measured_);
   run_.journal.warning(
-      "{} step {}: {}",
+      job::Topic::not_checked, "{} step {}: {}",
       again ? "measuring the validation loss again of" : "there is no validation loss of",
       measured_.step, loss.error().message);
 }

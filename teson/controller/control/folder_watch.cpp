@@ -25,7 +25,7 @@ bool FolderWatch::tick() {
                     folder_.paths().dir.string());
     journal_.warning(job::Topic::storage_stalled, text);
   } else if (reported_stall_ && stall < folder_stall_min) {
-    journal_.warning("the run folder answers again, after {:.0f} s",
+    journal_.warning(job::Topic::cost, "the run folder answers again, after {:.0f} s",
                      to_seconds(now() - *reported_stall_));
     reported_stall_.reset();
   }

@@ -99,7 +99,8 @@ void HostSupply::judge_first_start() {
   if (verdict == FirstStart::Verdict::blame_job)
     stops_.give_up(problem_.message, problem_.kind == ErrorKind::invalid);
   if (verdict != FirstStart::Verdict::try_spares) return;
-  run_.journal.warning("no replica has started; trying the spares, in case the hosts are at fault");
+  run_.journal.warning(job::Topic::cost,
+                       "no replica has started; trying the spares, in case the hosts are at fault");
   for (const auto& [host, reason] : suspects)
     cordon_.add(host, Cordon::Reason::suspect);
   for (Group& group : groups_) {
@@ -192,8 +193,10 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
       return stops_.give_up(state + ", and there are no others: " + supply.error().message);
   }
   if (!supply && (remedy == Remedy::grow || shortage.has_quorum))
-    return run_.journal.warning(state + ", and there are no others: " + supply.error().message);
-  if (remedy == Remedy::grow) return run_.journal.warning(state + "; waiting for new pods");
+    return run_.journal.warning(job::Topic::cost,
+                                state + ", and there are no others: " + supply.error().message);
+  if (remedy == Remedy::grow)
+    return run_.journal.warning(job::Topic::cost, state + "; waiting for new pods");
   shortage.supply = supply.value_or(Scheduler::Supply::enough);
   // Hosts that are merely drained or unhealthy are not excluded, and may recover.
   if (shortage.supply == Scheduler::Supply::too_few && remembered.entries().empty())
@@ -201,7 +204,8 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
   remedy = choose_remedy(shortage);
   if (remedy == Remedy::fail) return give_up_for(shortage, census);
   if (remedy == Remedy::wait)
-    return run_.journal.warning(state + ", and there are no others in the partition");
+    return run_.journal.warning(job::Topic::cost,
+                                state + ", and there are no others in the partition");
   stops_.requeue(state + ", so the job is requeued for others", shortage.has_quorum);
 }
 

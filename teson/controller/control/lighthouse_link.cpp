@@ -116,7 +116,8 @@ void LighthouseLink::on_exit(const actor::ProcExit& exit) {
     return stops_.give_up("the lighthouse ends again and again: " + exit.describe("lighthouse"));
   actor::ProcExit brief = exit;
   brief.last_lines.clear();  // they say how training goes
-  run_.journal.warning(brief.describe("lighthouse") + "; training goes on, it is started again");
+  run_.journal.warning(job::Topic::cost,
+                       brief.describe("lighthouse") + "; training goes on, it is started again");
   restart_at_ = now() + *delay;
 }
 
@@ -191,7 +192,7 @@ void LighthouseLink::on_event(const quorum::Event& event) {
         journal.died(event.id.replica, std::string(to_string(event.cause)), at);
       }
       if (event.cause == quorum::Cause::silent || event.cause == quorum::Cause::no_status)
-        journal.warning("replica {}: {}", event.id.replica, event.text);
+        journal.warning(job::Topic::cost, "replica {}: {}", event.id.replica, event.text);
       groups_.tell(*group, ReplicaLifecycle::Expelled{event.cause, event.text});
       return;
     case quorum::EventKind::left:
@@ -206,12 +207,14 @@ void LighthouseLink::on_event(const quorum::Event& event) {
       // Of processes that are not its living children the controller has the proof, and has given
       // it: so it is at every resume.
       const auto is_ours = [this](const auto& id) { return groups_.find(id.instance) != nullptr; };
-      if (std::ranges::any_of(event.members, is_ours)) journal.warning("lighthouse: " + event.text);
+      if (std::ranges::any_of(event.members, is_ours))
+        journal.warning(job::Topic::cost, "lighthouse: " + event.text);
       return;
     }
     case quorum::EventKind::trouble:
-      return journal.warning(event.text.empty() ? std::string(to_string(event.kind))
-                                                : "lighthouse: " + event.text);
+      return journal.warning(job::Topic::cost, event.text.empty()
+                                                   ? std::string(to_string(event.kind))
+                                                   : "lighthouse: " + event.text);
     default:
       return;
   }
@@ -219,12 +222,13 @@ void LighthouseLink::on_event(const quorum::Event& event) {
 
 void LighthouseLink::on_unreachable(const Error& error) {
   if (run_.is_ending || !notice_.failed(error.message, now())) return;
-  run_.journal.warning("cannot reach the lighthouse at " + error.message + "; trying again");
+  run_.journal.warning(job::Topic::cost,
+                       "cannot reach the lighthouse at " + error.message + "; trying again");
 }
 
 void LighthouseLink::on_reached() {
   if (notice_.worked() && !run_.is_ending)
-    run_.journal.warning("reached the lighthouse at " + address_);
+    run_.journal.warning(job::Topic::cost, "reached the lighthouse at " + address_);
 }
 
 void LighthouseLink::on_refused(const Error& error) {

@@ -59,7 +59,8 @@ void Migration::leave_if_unhealthy(Group& group, Instant now) {
 
 void Migration::on_move_failed(const Group& group, const Error& error) {
   stays_[group.instance].until = now() + move_again;
-  run_.journal.warning("replica {} cannot be started elsewhere, and stays for now: {}",
+  run_.journal.warning(job::Topic::cost,
+                       "replica {} cannot be started elsewhere, and stays for now: {}",
                        group.replica, error.message);
 }
 

@@ -61,7 +61,8 @@ void Resizer::restore_size(const SizeCheck& check) {
       scaling_ = std::move(scaled);
       run_.journal.resized(*saved);
     } else {
-      run_.journal.warning("the size that teson scale had set, {}, is not restored: {}", *saved,
+      run_.journal.warning(job::Topic::cost,
+                           "the size that teson scale had set, {}, is not restored: {}", *saved,
                            valid.error().message);
     }
   }
@@ -230,7 +231,8 @@ void Resizer::ask_for_pods() {
   ask_for_pods_ = now() + grow_interval;
   const auto grown =
       run_.scheduler->find_nodes(scaling_.nodes_for(scaling_.replicas()), cordon_.census().bad);
-  if (!grown) run_.journal.warning("Kubernetes adds no pods: " + grown.error().message);
+  if (!grown)
+    run_.journal.warning(job::Topic::cost, "Kubernetes adds no pods: " + grown.error().message);
 }
 
 void Resizer::on_left(Group& group, std::uint64_t instance, std::int64_t step) {
@@ -250,7 +252,9 @@ bool Resizer::cancel_drains(const std::string& why) {
       any = true;
     }
   }
-  if (any) run_.journal.warning("a successor cannot start, so the drain is cancelled: " + why);
+  if (any)
+    run_.journal.warning(job::Topic::cost,
+                         "a successor cannot start, so the drain is cancelled: " + why);
   return any;
 }
 
@@ -270,6 +274,7 @@ bool Resizer::forgo(Group& group, const std::string& why) {
   scaling_.forgo_one();
   if (!is_added) {
     run_.journal.warning(
+        job::Topic::cost,
         "a replacement cannot join, so the others save a checkpoint and go on without it: {}. Once "
         "that is fixed, run `teson scale {} --replicas {}`",
         why, run_.paths.dir.string(), scaling_.replicas() + 1);
@@ -277,7 +282,8 @@ bool Resizer::forgo(Group& group, const std::string& why) {
     run_.workers.checkpoint_now();
     return true;
   }
-  run_.journal.warning("an added replica cannot start, so the job goes on without it: " + why);
+  run_.journal.warning(job::Topic::cost,
+                       "an added replica cannot start, so the job goes on without it: " + why);
   run_.journal.resized(scaling_.replicas());
   // Otherwise the job may be at fault, and not its size.
   if (groups_.any_trains()) (void)save_size(scaling_.replicas());

@@ -16,7 +16,7 @@ bool StalledReplicas::on_quorum_event(const quorum::Event& event) {
     warn_after_ = 2 * waited;
     groups_.signal(*group, SIGQUIT);
     groups_.stacks().take();
-    run_.journal.warning("{}; its stack is in '{}'", event.text,
+    run_.journal.warning(job::Topic::cost, "{}; its stack is in '{}'", event.text,
                          (run_.paths.logs() / "stacks.txt").string());
   }
   const StopBudget& budget = stops_.budget();

@@ -55,8 +55,9 @@ void Stops::give_up(std::string reason, bool users_mistake) {
                      .reason = std::move(reason),
                      .users_mistake = users_mistake && !run_.first_commit};
   if (!run_.first_commit || !groups_.any_trains()) return end(std::move(failed));
-  run_.journal.warning(failed.reason +
-                       "; replicas that can finish the step end there, with a checkpoint");
+  run_.journal.warning(
+      job::Topic::stopping,
+      failed.reason + "; replicas that can finish the step end there, with a checkpoint");
   failure_ = std::move(failed);
   for (Group& group : groups_)
     groups_.tell(group, ReplicaLifecycle::Scheduled{});
@@ -67,10 +68,11 @@ void Stops::give_up(std::string reason, bool users_mistake) {
 void Stops::requeue(const std::string& reason, bool with_checkpoint) {
   requeue_reason_ = reason;
   if (!with_checkpoint) {
-    run_.journal.warning(reason);
+    run_.journal.warning(job::Topic::stopping, reason);
     return end_at_once(stopped(""));
   }
-  run_.journal.warning(reason + ": ending at the next step boundary, with a checkpoint");
+  run_.journal.warning(job::Topic::stopping,
+                       reason + ": ending at the next step boundary, with a checkpoint");
   // No scheduler counts the seconds, so the checkpoint may take as long as it needs.
   boundary_deadline_ = grace_end();
   stop_at_boundary();
@@ -88,7 +90,8 @@ void Stops::stop_in_time(const std::string& why) {
                               ? ": stopping the script"
                               : ": ending at the next step boundary, with a checkpoint";
   // That is how a replicated actor's program ends it.
-  if (!is_stopping_ && !job::serves_calls(run_.config)) run_.journal.warning(why + how);
+  if (!is_stopping_ && !job::serves_calls(run_.config))
+    run_.journal.warning(job::Topic::stopping, why + how);
   if (!kill_deadline_) kill_deadline_ = grace_end();
   stop_at_boundary();
   end_if_nobody_lives();  // all wait for machines
@@ -127,6 +130,7 @@ void Stops::on_signal(int signal) {
   if (!run_.first_commit) return end_at_once(stopped("before the first step of this session"));
   if (signal != SIGINT) return stop_in_time(signal_name(signal));
   run_.journal.warning(
+      job::Topic::stopping,
       "interrupted: ending at the next step boundary, with a checkpoint; once more ends at once");
   stop_at_boundary();
   end_if_nobody_lives();
@@ -216,6 +220,7 @@ void Stops::warn_of_short_notice() {
   if (*measured <= limit->time) return;
   has_warned_of_notice_ = true;
   run_.journal.warning(
+      job::Topic::cost,
       "a step and a checkpoint take {:.1f} s, but {} allows {:g} s, so a preemption would lose the "
       "steps since the last checkpoint. {} to {:.0f} s",
       to_seconds(*measured), limit->name, to_seconds(limit->time), limit->remedy,

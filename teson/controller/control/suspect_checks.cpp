@@ -32,6 +32,7 @@ void SuspectChecks::start_due(const std::string& occupied) {
     checked_[host] = {run_.furthest_step(), now()};
     cordon_.set_under_check(host, true);
     run_.journal.warning(
+        job::Topic::cost,
         fmt::format("a failure began on host '{}', so it runs the deep check", host));
   }
 }

@@ -76,19 +76,20 @@ void record_start(const ResolvedJob& resolved, RunJournal& journal) {
                                               : "repeated",
                   resolved.hosts.is_takeover ? host_name() : "");
   for (const auto& warning : preflight_warnings(config))
-    journal.warning(warning);
+    journal.warning(job::Topic::cost, warning);
 }
 
 Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, RunJournal& journal,
                         std::optional<Lease>& lease) {
   const HostsWanted& hosts = job.hosts;
   if (hosts.is_takeover)
-    journal.warning(fmt::format("the controller was lost; '{}' takes over", host_name()));
+    journal.warning(job::Topic::cost,
+                    fmt::format("the controller was lost; '{}' takes over", host_name()));
   // Only agents that this session has not started outlive it.
   if (lease || hosts.listen.empty() || !hosts.names.empty() || hosts.from_here) return {};
   if (hosts.are_borrowed) return {};  // a successor would have no program to serve
   if (const std::string warning = own_launcher().release_warning(hosts.count); !warning.empty())
-    journal.warning(warning);
+    journal.warning(job::Topic::cost, warning);
   const std::string command = successor_command(job.config, options, hosts.count);
   TESON_TRY(const auto file,
             Lease::create(job.folder->paths(), command, hosts.replaces_first_node));
@@ -134,7 +135,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   record_start(*resolved, *journal);
   if (const auto warning = hosts.count == 0 ? check_only_host(hosts.deep_check, stop) : "";
       !warning.empty())
-    journal->warning(warning);
+    journal->warning(job::Topic::as_under_torchrun, warning);
   TESON_TRY_VOID(hold_lease(*resolved, options, *journal, target.lease));
   job::RunEnd end;
   bool time_is_over = false;
@@ -163,8 +164,8 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   if (const std::size_t advice = end.reason.find(job::fused_kernels_advice);
       advice != std::string::npos && can_repeat && !given.train.fused_kernels &&
       !job::has_begun(folder.paths())) {
-    journal->warning(end.reason.substr(0, advice) +
-                     "this run uses libtorch's kernels, which are slower");
+    journal->warning(job::Topic::cost, end.reason.substr(0, advice) +
+                                           "this run uses libtorch's kernels, which are slower");
     sequel = Sequel::unfused;
     return ExitStatus::interrupted;
   }

@@ -10,7 +10,6 @@
 
 #include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
-#include "teson/checkpoint/names.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/records.h"
@@ -21,23 +20,15 @@ namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
 
-bool is_set_aside(const fs::path& path) {
-  const auto renamed = std::string(checkpoint::damaged_prefix) + path.filename().string();
-  std::error_code code;
-  return fs::exists(path.parent_path() / renamed, code) ||
-         fs::exists(path / checkpoint::damaged_manifest_name, code);
-}
-
-// Whether the run has written a checkpoint, and has not gone back to its start since. A controller
-// may die in a rollback, between setting all checkpoints aside and recording the new start.
-bool has_saved(const job::Config& config) {
+// The newest checkpoint that the run has written, unless the run has gone back to its start since.
+std::optional<fs::path> last_saved(const job::Config& config) {
   const auto events = job::read_event_records(job::RunPaths{job::run_dir(config)}.events());
-  bool has_one = false;
+  std::optional<fs::path> path;
   for (const auto& event : events.value_or(std::vector<job::EventRecord>())) {
-    if (event.kind == job::EventKind::checkpoint) has_one = !is_set_aside(event.cause);
-    if (event.kind == job::EventKind::resumed && event.step == 0) has_one = false;
+    if (event.kind == job::EventKind::checkpoint) path = event.cause;
+    if (event.kind == job::EventKind::resumed && event.step == 0) path.reset();
   }
-  return has_one;
+  return path;
 }
 
 }  // namespace
@@ -113,20 +104,24 @@ Result<void> check_checkpoints(const job::Config& config, RunJournal& journal,
                                         error.message));
   }
   for (const auto& skipped : newest->skipped)
-    journal.warning(pass_over(store, skipped));
+    journal.warning(job::Topic::cost, pass_over(store, skipped));
   if (newest->checkpoint)
     journal.begins_after(static_cast<std::int64_t>(newest->checkpoint->meta().step));
   // A replicated actor replays its journal, and so loses nothing.
   if (!newest->checkpoint && journal.committed_before() > 0 && !job::serves_calls(config)) {
-    if (job::is_script(config) && has_saved(config)) {
+    // Damage never sets the last checkpoint aside. A rollback may, and the controller may die
+    // before it has recorded the new start.
+    const auto saved = last_saved(config);
+    if (job::is_script(config) && saved && !store.has_set_aside(*saved)) {
       return fail(ErrorKind::invalid,
                   "the run has saved before, but '{}' holds no checkpoint; mount or restore that "
                   "folder, or begin again with --start-anew",
                   store.root().string());
     }
-    journal.warning(fmt::format(
-        "the run had committed step {}, but '{}' holds no checkpoint: it begins again at step 1",
-        journal.committed_before(), store.root().string()));
+    journal.warning(job::Topic::cost,
+                    fmt::format("the run had committed step {}, but '{}' holds no checkpoint: it "
+                                "begins again at step 1",
+                                journal.committed_before(), store.root().string()));
   }
   return {};
 }

@@ -74,7 +74,8 @@ Result<std::unique_ptr<RunJournal>> RunJournal::open(const job::RunPaths& paths,
       std::move(totals)));
   for (const auto& damaged : mended) {
     if (damaged->count == 0) continue;
-    journal->warning("{}; damaged lines ({}) were moved to '{}', and the run goes on",
+    journal->warning(job::Topic::not_checked,
+                     "{}; damaged lines ({}) were moved to '{}', and the run goes on",
                      damaged->first, damaged->count, damaged->kept.string());
   }
   return journal;
@@ -262,14 +263,15 @@ void RunJournal::committed(const job::StepReport& report) {
   const bool had_diverged = has_diverged_;
   if (!step.is_empty) has_diverged_ = step.has_diverged();
   if (step.skipped) {
-    warning("step {}: the loss or the gradient is not finite; the step was skipped", step.step);
+    warning(job::Topic::as_under_torchrun,
+            "step {}: the loss or the gradient is not finite; the step was skipped", step.step);
   } else if (has_diverged_ && !had_diverged && !recovery_policy(config_).owns_checkpoints) {
-    warning("step {}: the loss is not finite", step.step);
+    warning(job::Topic::as_under_torchrun, "step {}: the loss is not finite", step.step);
   } else if (has_diverged_ && !had_diverged) {
-    warning(
-        "step {}: the loss and the gradient are not finite. While that lasts, "
-        "periodic checkpoints pause, so that a good one remains",
-        step.step);
+    warning(job::Topic::as_under_torchrun,
+            "step {}: the loss and the gradient are not finite. While that lasts, "
+            "periodic checkpoints pause, so that a good one remains",
+            step.step);
   }
   if (execution_class_ && !execution_class_->empty())
     write({.kind = EventKind::hardware,
@@ -302,7 +304,8 @@ void RunJournal::checkpoint(const job::CheckpointReport& report) {
          .is_snapshot = report.is_snapshot,
          .topic = report.written ? std::nullopt : std::optional(job::Topic::checkpoint_failed)});
   // Told once, not with each checkpoint.
-  if (report.trouble != checkpoint_trouble_ && !report.trouble.empty()) warning(report.trouble);
+  if (report.trouble != checkpoint_trouble_ && !report.trouble.empty())
+    warning(job::Topic::cost, report.trouble);
   checkpoint_trouble_ = report.trouble;
 }
 
@@ -397,12 +400,8 @@ void RunJournal::vacated(int replica) {
   coming_back_.erase(replica);
 }
 
-void RunJournal::warning(std::string_view text) {
-  write({.kind = EventKind::warning, .cause = std::string(text)});
-}
-
-void RunJournal::warning(job::Topic topic, const std::string& text, const std::string& host) {
-  write({.kind = EventKind::warning, .host = host, .cause = text, .topic = topic});
+void RunJournal::warning_about(const std::string& host, job::Topic topic, std::string_view text) {
+  write({.kind = EventKind::warning, .host = host, .cause = std::string(text), .topic = topic});
 }
 
 void RunJournal::show(std::string_view lines) {
@@ -424,7 +423,7 @@ void RunJournal::tick() {
     if (due <= now) announce(replica);
   if (monitor_ != nullptr) {
     for (const std::string& text : monitor_->tick())
-      warning(text);
+      warning(job::Topic::cost, text);
   }
   console_.tick();
   draw_progress();
@@ -450,8 +449,9 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
   summary = summary_.figures();
   summary.has_diverged = has_diverged_;
   summary.faults_unfired = job::unfired(paths_.faults(), faults_);
-  if (ledger_warning && !ledger_warning->empty()) warning(*ledger_warning);
-  if (!summary.faults_unfired.empty()) warning(job::unfired_text(summary.faults_unfired));
+  if (ledger_warning && !ledger_warning->empty()) warning(job::Topic::not_checked, *ledger_warning);
+  if (!summary.faults_unfired.empty())
+    warning(job::Topic::not_checked, job::unfired_text(summary.faults_unfired));
   for (const auto& row : failures_.rows()) {
     write({.kind = EventKind::recovered,
            .replica = row.replica,

@@ -118,13 +118,14 @@ class RunJournal {
   void printed(const job::PrintedLine& line) { console_.show(line); }
   /// Output of a script's own ranks, which may end within a line.
   void pass_on(std::string_view text, int fd) { console_.pass_on(text, fd); }
-  void warning(std::string_view text);
-  void warning(job::Topic topic, const std::string& text, const std::string& host = "");
+  /// The topic says why the run need not fail.
+  void warning(job::Topic topic, std::string_view text) { warning_about("", topic, text); }
   template <typename... Args>
     requires(sizeof...(Args) > 0)
-  void warning(fmt::format_string<Args...> format, Args&&... args) {
-    warning(fmt::format(format, std::forward<Args>(args)...));
+  void warning(job::Topic topic, fmt::format_string<Args...> format, Args&&... args) {
+    warning(topic, fmt::format(format, std::forward<Args>(args)...));
   }
+  void warning_about(const std::string& host, job::Topic topic, std::string_view text);
   /// Shows lines to people, without an event.
   void show(std::string_view lines);
   /// The lighthouse has refused a process of this run; as an event, since the run says why it ends.

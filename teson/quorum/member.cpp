@@ -174,13 +174,9 @@ void MemberClient::handle(const Refused& refused) {
     text = fmt::format("the lighthouse refused this process: {}: expected {}, found {}: {}",
                        refused.field, refused.expected, refused.found, refused.message);
   }
-  // A process that was expelled while it was away can be replaced. The controller may not know of
-  // the expulsion, if the lighthouse died before it could tell.
-  const bool was_away = refused.field == "expelled" && !refused.expected.empty();
-  // So can a follower whose donors have all died, and its report may overtake the lighthouse's.
-  const bool lacks_state =
-      refused.field == "expelled" && refused.found == to_string(Cause::no_state);
-  end({was_away || lacks_state ? ErrorKind::failed : ErrorKind::invalid, std::move(text)});
+  // An expelled process can be replaced. Its report may overtake the lighthouse's, so the report
+  // itself must not look hopeless to the controller.
+  end({refused.field == "expelled" ? ErrorKind::failed : ErrorKind::invalid, std::move(text)});
   uplink_.stop_soon();
   uplink_.renew();
 }

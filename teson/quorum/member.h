@@ -100,8 +100,8 @@ class MemberClient {
   void announce(const std::string& text) { uplink_.send(Notice{text}); }
 
   /// Blocks until there is an order newer than the last one returned which no FENCE has overtaken.
-  /// Errors: `invalid`: the lighthouse refused this process for good, or expelled it (the message
-  /// says why: exit); `aborted`: close or leave was called; `timed_out`.
+  /// Errors: `invalid`: the lighthouse refused this process for good; `failed`: it has expelled the
+  /// process, which must exit; `aborted`: close or leave was called; `timed_out`.
   Result<StartOrder> wait_start(Duration timeout);
   /// A newer epoch than the one last returned by wait_start is promised: the step loop should go
   /// back to wait_start soon.

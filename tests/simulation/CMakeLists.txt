@@ -91,6 +91,8 @@ list(APPEND seeds 7471140)
 list(APPEND seeds 270105010902)
 # The controller dies after a rollback has set the only checkpoint aside.
 list(APPEND seeds 270108100748)
+# The report of a worker that is expelled for a hang overtakes that of the lighthouse.
+list(APPEND seeds 270108800047)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

@@ -24,6 +24,8 @@ from teson.launch import Refusal, compat, current
 from teson.launch.integrations.files import write_atomically
 from teson.launch.runtime import settings, undo_log
 from teson.launch.state.census import Census
+from teson.launch.state.isolation import ItemIsolation, no_changes
+from teson.launch.state.model_index import ModelIndex
 from teson.launch.state.packing import Unpacker
 from teson.launch.state.values import ValueWriter, from_bytes
 
@@ -99,6 +101,36 @@ def gradients_and_statistics_are_those_of_a_plain_loop():
     for found, expected in zip(model[:3].parameters(), twin.parameters()):
         torch.testing.assert_close(found.grad, expected.grad.to_dense(), rtol=1e-4, atol=1e-4)
     assert model[3].weight.grad is None
+
+
+def statistics_of_any_norm_are_merged_as_in_a_plain_loop():
+    """Items skip some layers, one layer is frozen, and one has another dtype."""
+    layers = torch.nn
+    norms = [layers.BatchNorm1d(2), layers.BatchNorm1d(2, momentum=None), layers.BatchNorm1d(2)]
+    norms += [layers.InstanceNorm1d(2, track_running_stats=True), layers.BatchNorm1d(2).double()]
+    model = layers.ModuleList([*norms, layers.BatchNorm1d(2).eval()])
+    twin = copy.deepcopy(model)
+    isolation = ItemIsolation(ModelIndex({"model": model}), "a call", may_write=False)
+
+    def run(of, number, values):
+        for index, norm in enumerate(of):
+            for _ in range((number + index) % 3):
+                norm(values.to(norm.running_mean.dtype))
+
+    reports = []
+    for number, values in enumerate(torch.randn(4, 3, 2, 5)):
+        with isolation.item() as changes:
+            run(model, number, values)
+        reports.append(changes)
+        run(twin, number, values)
+    assert not model[0].running_mean.any()
+    isolation.merge(reports)
+    torch.testing.assert_close(model.state_dict(), twin.state_dict())
+
+    # Stored results have each changed layer's buffers, by the layer's index.
+    twin[2](torch.randn(3, 2, 5))
+    isolation.merge([no_changes() | {"statistics": {2: dict(twin[2].named_buffers())}}])
+    torch.testing.assert_close(model.state_dict(), twin.state_dict())
 
 
 def microbatches_may_use_their_gradients():
@@ -289,6 +321,7 @@ the_loop_is_that_of_plain_pytorch()
 generators_that_the_script_neither_seeds_nor_uses_change_nothing()
 mistakes_are_named()
 gradients_and_statistics_are_those_of_a_plain_loop()
+statistics_of_any_norm_are_merged_as_in_a_plain_loop()
 microbatches_may_use_their_gradients()
 sparse_adam_and_spectral_norm_are_those_of_a_plain_loop()
 every_epoch_has_its_own_shuffle_whatever_the_body_draws()

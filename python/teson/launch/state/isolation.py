@@ -18,9 +18,10 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.tensor.elements import is_ordinary
+from teson.launch.tensor.norm_statistics import NormStatistics
 
 from .holders import WHOLE, Array
-from .model_index import REQUIRES_GRAD, TRAINING, VERSION, ModelIndex, Weights, persistent_buffers
+from .model_index import REQUIRES_GRAD, TRAINING, VERSION, ModelIndex
 from .values import stamp
 
 Changes = dict[str, Any]
@@ -85,11 +86,10 @@ class ItemIsolation:
         self._may_write = may_write
         self._modules = index.modules
         self._orders = index.parameter_orders
-        self._norms = [each for each in index.norms if each.track_running_stats]
+        self._statistics = NormStatistics(index.norms)
         self._names = index.names.copy()  # `copy` avoids the slow `__hash__` of tensors.
-        for norm in self._norms:
-            for statistic in norm.buffers():
-                self._names.pop(statistic, None)
+        for statistic in self._statistics.buffers():
+            self._names.pop(statistic, None)
         self._vectors = index.spectral_vectors
         buffers = (each for each in self._names if not isinstance(each, torch.nn.Parameter))
         self._buffers = list(buffers)
@@ -123,7 +123,7 @@ class ItemIsolation:
         versions = list(map(VERSION, self._names))
         trained = list(map(REQUIRES_GRAD, self._names))
         modes = list(map(TRAINING, self._modules))
-        norms = list(map(_statistics_of, self._norms))
+        statistics = self._statistics.pack()
         changes = no_changes()
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
@@ -133,11 +133,8 @@ class ItemIsolation:
                 module.training = mode
         for table, order in self._orders:
             _restore_order(table, order)
-        for index, (norm, old) in enumerate(zip(self._norms, norms)):
-            if not all(torch.equal(getattr(norm, key), each) for key, each in old.items()):
-                changes["statistics"][index] = _statistics_of(norm)
-                for key, each in old.items():
-                    getattr(norm, key).copy_(each)
+        if changed := self._statistics.take_back(statistics):
+            changes["statistics"] = changed
         for index, (tensor, version, is_trained) in enumerate(zip(self._names, versions, trained)):
             if tensor._version != version:
                 if tensor in vectors:
@@ -167,30 +164,4 @@ class ItemIsolation:
                 tensors[index].copy_(value)
             for index, is_trained in changes["trainable"].items():
                 tensors[index].requires_grad_(is_trained)
-        for index, norm in enumerate(self._norms):
-            news = [each["statistics"][index] for each in by_item if index in each["statistics"]]
-            old = _statistics_of(norm) if news else {}
-            for new in news:
-                _add_statistics(norm, old, new)
-
-
-def _statistics_of(norm: torch.nn.Module) -> Weights:
-    return {key: each.clone() for key, each in persistent_buffers(norm)}
-
-
-def _add_statistics(norm: Any, old: Weights, new: Weights) -> None:
-    """Applies one item's update of the running statistics, from `old` to `new`, to `norm`.
-
-    `norm` already has the updates of the earlier items."""
-    before = int(old["num_batches_tracked"])
-    tracked = int(norm.num_batches_tracked)
-    passes = int(new["num_batches_tracked"]) - before
-    for key in ("running_mean", "running_var"):
-        buffer = getattr(norm, key)
-        if norm.momentum is None:
-            added = new[key] * (before + passes) - old[key] * before
-            buffer.copy_((buffer * tracked + added) / (tracked + passes))
-        else:
-            decay = (1 - norm.momentum) ** max(passes, 1)
-            buffer.copy_(new[key] + decay * (buffer - old[key]))
-    norm.num_batches_tracked += passes
+        self._statistics.merge([each["statistics"] for each in by_item if each["statistics"]])

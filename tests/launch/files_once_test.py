@@ -112,6 +112,19 @@ for step in job.steps(range(6)):
     if (is_first_leader or step > 2) and rank == 0:  # as if a clock decided
         torch.save(Fatal(), sys.argv[1].format(step))
 """
+# The connection outlives the blocks. The first process to commit step 5 dies right afterwards.
+DATABASE = """
+database = sqlite3.connect("steps.db", timeout=60)
+job.once(lambda: database.execute("create table if not exists steps (step)") and None)
+for step in job.steps(range(1, 8)):
+    train()
+    if rank == 0:
+        database.execute("insert into steps values (?)", [step])
+        database.commit()
+        if step == 5 and not os.path.exists("died"):
+            os.mknod("died")
+            os.kill(os.getpid(), 9)
+"""
 HDF5 = """
 import h5py
 def add():
@@ -211,6 +224,17 @@ def test_a_save_that_has_died_with_the_main_process_fails_the_run_unless_it_is_m
     run = launch(case, "run", ["a.py", name], status=status, replicas=2, sets=WAITING)
     assert ("had died while it wrote ['2.pt']" in run.text()) == bool(status), run.text()
     assert (case.folder / name.format(5)).exists()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_transaction_that_runs_again_adds_its_rows_once(case, replicas):
+    (case.folder / "a.py").write_text(LOOP + DATABASE)
+    sets = ["checkpoint.every=3", f"cluster.min_replicas={replicas}"]
+    run = launch(case, "run", ["a.py"], replicas=replicas, sets=sets)
+    rows = sqlite3.connect(case.folder / "steps.db").execute("select * from steps").fetchall()
+    assert [step for (step,) in rows] == list(range(1, 8)), run.text()
+    assert len(run.summary()["failures"]) == 1, run.text()
 
 
 @pytest.mark.soak

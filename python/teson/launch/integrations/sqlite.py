@@ -21,17 +21,18 @@ class _Connection(sqlite3.Connection):
 
     path = ""
 
-    def _is_repeating(self) -> bool:
-        return is_spared(self.path) or bool(writer.current and writer.current.diverts(self.path))
+    def _before_commit(self) -> None:
+        if is_spared(self.path) or (writer.current and writer.current.diverts(self.path)):
+            self.rollback()
+        elif self.in_transaction:
+            announce(FileEvent(Change.UPDATE, self.path))
 
     def commit(self) -> None:
-        if self._is_repeating():
-            self.rollback()
+        self._before_commit()
         super().commit()
 
     def __exit__(self, *error: Any) -> Any:
-        if self._is_repeating():
-            self.rollback()
+        self._before_commit()
         return super().__exit__(*error)
 
 

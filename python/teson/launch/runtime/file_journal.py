@@ -31,6 +31,8 @@ def _keep(journal: Path, path: str, event: FileEvent) -> bool:
     entry = journal / f"{name_of(path)}.json"
     if entry.exists():
         return True
+    if _has_write_ahead_log(path):
+        return False
     size = os.lstat(path).st_size if os.path.lexists(path) else None
     if size == 0 and event.change == Change.WRITE:
         return False  # files/one_writer may just have moved a large version out of the way.
@@ -40,6 +42,11 @@ def _keep(journal: Path, path: str, event: FileEvent) -> bool:
         return False
     entry.write_text(json.dumps([path, size]))
     return True
+
+
+def _has_write_ahead_log(path: str | Path) -> bool:
+    """Such an SQLite database is valid only together with its log, so neither is taken back."""
+    return os.path.exists(f"{path}-wal")
 
 
 def earliest_versions(journals: Iterable[Path]) -> Versions:
@@ -62,6 +69,12 @@ def take_back(path: Path, size: int | None, copy: Path, aside: KeptFiles) -> Non
         if size is None:
             path.rmdir()
         return
+    if _has_write_ahead_log(path):
+        return
+    # SQLite would apply the journal of an unfinished transaction to the earlier version.
+    if (unfinished := Path(f"{path}-journal")).is_file():
+        aside.keep(unfinished)
+        unfinished.unlink()
     if size is not None and not os.path.lexists(copy):
         if path.is_file() and path.stat().st_size > size:
             aside.keep(path, may_link=False)

@@ -117,7 +117,7 @@ bench-ddp: build ## trains a Hugging Face Llama on two replicas at 1 Gbit/s, bes
 
 bench-launch: programs ## runs a Trainer script under teson launch, teson torchrun and torchrun: throughput, and time lost to kills
 	@tools/setup --test-tools
-	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_launch bench_splits bench_failures bench_restarts
+	@tools/bench $(BUILD)/bin build/bench $(if $(QUICK),--quick) bench_features bench_launch bench_splits bench_failures bench_restarts
 
 bench-finetune: programs ## fine-tunes a chat model beside TRL, from the command to the saved model
 	@tools/setup --test-tools

@@ -1,0 +1,242 @@
+"""Ordinary Trainer and TRL jobs for bench_features.py, which runs them under several launchers.
+
+    workloads.py MODELS
+    workloads.py MODELS FOLDER WORKLOAD...
+
+The first form saves the models, with random weights. The second notes in FOLDER/events when each
+step has ended. A workload's name may end in ":large". With BENCH_FSDP=1, two ranks shard
+the models with FSDP2.
+"""
+
+# mypy: allow-untyped-calls, disable-error-code="attr-defined"
+from __future__ import annotations
+
+import os
+import pathlib
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+import transformers
+from transformers.distributed.configuration_utils import DistributedConfig
+
+VOCABULARY = 4096
+WARM_STEPS = 4
+TOKENS = {"vocab_size": VOCABULARY, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 2}
+
+
+class Size(NamedTuple):
+    """On a small input the host bounds the step, as on a GPU. On a large one the kernels do."""
+
+    width: int
+    layers: int
+    sequences: int
+    length: int
+    steps: int  # that are timed
+
+
+SIZES = {"": Size(64, 16, 1, 16, 20), "large": Size(384, 6, 2, 128, 5)}
+
+
+class Model(NamedTuple):
+    auto: Any
+    config: Callable[[Size], Any]
+    blocks: str = ""  # for FSDP2, where the model has no plan of its own
+
+
+def decoder(kind: str, **settings: object) -> Model:
+    def config(size: Size) -> Any:
+        sizes = {"hidden_size": size.width, "intermediate_size": 3 * size.width, "head_dim": 32}
+        sizes |= dict.fromkeys(("num_attention_heads", "num_key_value_heads"), size.width // 32)
+        return transformers.AutoConfig.for_model(
+            kind, num_hidden_layers=size.layers, **sizes, **TOKENS, **settings
+        )
+
+    return Model(transformers.AutoModelForCausalLM, config)
+
+
+def resnet_config(size: Size) -> Any:
+    widths = [size.width // 4, size.width // 2, size.width, size.width]
+    settings: Any = {"embedding_size": widths[0], "hidden_sizes": widths, "num_labels": 10}
+    return transformers.ResNetConfig(**settings, depths=[2] * 4, layer_type="basic")
+
+
+def bert_config(size: Size) -> Any:
+    sizes: Any = {"hidden_size": size.width, "intermediate_size": 4 * size.width, **TOKENS}
+    return transformers.BertConfig(
+        **sizes, num_hidden_layers=size.layers // 2, num_attention_heads=size.width // 32
+    )
+
+
+def t5_config(size: Size) -> Any:
+    sizes: Any = {"d_model": size.width, "d_ff": 3 * size.width, "d_kv": 32, **TOKENS}
+    sizes |= {"num_layers": size.layers // 2, "num_heads": size.width // 32}
+    sizes |= {"decoder_start_token_id": 0}
+    return transformers.T5Config(**sizes)
+
+
+MODELS = {
+    "llama": decoder("llama"),
+    "experts": decoder("qwen3_moe", num_experts=8, num_experts_per_tok=2, moe_intermediate_size=64),
+    "resnet": Model(
+        transformers.AutoModelForImageClassification, resnet_config, "resnet.encoder.stages.*"
+    ),
+    "bert": Model(
+        transformers.AutoModelForSequenceClassification, bert_config, "bert.encoder.layer.*"
+    ),
+    "t5": Model(transformers.AutoModelForSeq2SeqLM, t5_config, "encoder.block.* decoder.block.*"),
+}
+
+
+class Clock(transformers.TrainerCallback):
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.is_world_process_zero:
+            with (folder / "events").open("a") as events:
+                print(self.name, time.monotonic(), file=events)
+
+
+class Workload:
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.kind, _, self.size_name = name.partition(":")
+        self.size = SIZES[self.size_name]
+        self.steps = WARM_STEPS + self.size.steps
+        self.rows = 2 * self.size.sequences * self.steps
+
+    def model(self, kind: str) -> Any:
+        options = {}
+        if os.environ.get("BENCH_FSDP") == "1":
+            plan = dict.fromkeys(MODELS[kind].blocks.split(), "free_full_weight") or None
+            options["distributed_config"] = DistributedConfig(fsdp_size=2, fsdp_plan=plan)
+        return MODELS[kind].auto.from_pretrained(models / f"{kind}{self.size_name}", **options)
+
+    def settings(self, **own: Any) -> dict[str, Any]:
+        return {
+            "output_dir": str(folder / self.name),
+            "use_cpu": True,
+            "bf16": False,
+            "max_steps": self.steps,
+            "per_device_train_batch_size": self.size.sequences,
+            "save_strategy": "no",
+            "ddp_find_unused_parameters": False,
+            "disable_tqdm": True,
+            "report_to": "none",
+        } | own
+
+    def tokens(self, count: int) -> torch.Tensor:
+        return torch.randint(3, VOCABULARY, (count, self.size.length))
+
+    def trainer(self, model: Any, rows: Any = None, **own: Any) -> Any:
+        rows = rows or [{"input_ids": ids, "labels": ids} for ids in self.tokens(self.rows)]
+        arguments = transformers.TrainingArguments(**self.settings(**own))
+        return transformers.Trainer(model, arguments, train_dataset=rows)
+
+    def texts(self, columns: str) -> dict[str, Any]:
+        """Returns the arguments for a trainer of TRL, with half a sequence in each column."""
+        import datasets
+        import tokenizers
+
+        numbers = {f"w{each}": each for each in range(VOCABULARY)}
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel(numbers, "w0"))
+        words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+        tokenizer = transformers.PreTrainedTokenizerFast(
+            tokenizer_object=words, pad_token="w0", eos_token="w2"
+        )
+        table = {
+            name: ["".join(f" w{x}" for x in ids[::2]) for ids in self.tokens(self.rows).tolist()]
+            for name in columns.split()
+        }
+        return {"processing_class": tokenizer, "train_dataset": datasets.Dataset.from_dict(table)}
+
+
+def lora_config() -> Any:
+    import peft
+
+    return peft.LoraConfig(r=8, target_modules=["q_proj", "v_proj"])
+
+
+def lora(work: Workload) -> Any:
+    import peft
+
+    return work.trainer(peft.get_peft_model(work.model("llama"), lora_config()))
+
+
+def adafactor(work: Workload) -> Any:
+    """This optimizer is not element-wise."""
+    trainer = work.trainer(work.model("llama"))
+    trainer.optimizer = torch.optim.Adafactor(trainer.model.parameters())
+    return trainer
+
+
+def resnet(work: Workload) -> Any:
+    side = 64 if work.size_name else 32
+    images = torch.randn(8 * work.rows, 3, side, side)
+    rows = [{"pixel_values": each, "labels": number % 10} for number, each in enumerate(images)]
+    batch = 8 * work.size.sequences
+    return work.trainer(work.model("resnet"), rows, per_device_train_batch_size=batch)
+
+
+def evaluation(work: Workload) -> Any:
+    """Each of a few steps is followed by an evaluation of 16 batches on each worker."""
+
+    def accuracy(found: Any) -> dict[str, float]:
+        return {"accuracy": float((found.predictions.argmax(-1) == found.label_ids).mean())}
+
+    batch = 8 if not work.size_name else 2
+    rows = [{"input_ids": ids, "labels": int(ids[0] % 2)} for ids in work.tokens(32 * batch)]
+    settings = work.settings(eval_strategy="steps", eval_steps=1, max_steps=WARM_STEPS + 3)
+    arguments = transformers.TrainingArguments(**settings, per_device_eval_batch_size=batch)
+    return transformers.Trainer(
+        work.model("bert"), arguments, None, rows, rows, compute_metrics=accuracy
+    )
+
+
+def dpo(work: Workload) -> Any:
+    import trl
+
+    arguments = trl.DPOConfig(**work.settings())
+    data = work.texts("prompt chosen rejected")
+    return trl.DPOTrainer(work.model("llama"), args=arguments, peft_config=lora_config(), **data)
+
+
+def grpo(work: Workload) -> Any:
+    import trl
+
+    def reward(completion_ids: list[list[int]], **_: object) -> list[float | None]:
+        return [sum(ids) / VOCABULARY for ids in completion_ids]
+
+    settings = work.settings(per_device_train_batch_size=2, max_steps=WARM_STEPS + 5)
+    arguments = trl.GRPOConfig(**settings, num_generations=2, max_completion_length=8)
+    return trl.GRPOTrainer(work.model("llama"), reward, arguments, **work.texts("prompt"))
+
+
+TRAINERS: dict[str, Callable[[Workload], Any]] = {
+    "llama": lambda work: work.trainer(work.model("llama")),
+    "experts": lambda work: work.trainer(work.model("experts")),
+    "t5": lambda work: work.trainer(work.model("t5")),
+    "adafactor": adafactor,
+    "lora": lora,
+    "resnet": resnet,
+    "evaluation": evaluation,
+    "dpo": dpo,
+    "grpo": grpo,
+}
+
+models = pathlib.Path(sys.argv[1])
+if not sys.argv[2:]:
+    for size_name, size in SIZES.items():
+        for kind, (auto, config, _) in MODELS.items():
+            auto.from_config(config(size)).save_pretrained(models / f"{kind}{size_name}")
+else:
+    folder = pathlib.Path(sys.argv[2])
+    for name in sys.argv[3:]:
+        transformers.set_seed(0)
+        work = Workload(name)
+        trainer = TRAINERS[work.kind](work)
+        trainer.add_callback(Clock(name))
+        trainer.train()

@@ -19,16 +19,16 @@ LOOPS, TRAINERS = SCRIPTS / "split_loops.py", SCRIPTS / "split_trainers.py"
 TWO = ["--context-parallel=2"]
 both = pytest.mark.parametrize("kind", ["context", "tensor"])
 EXACT = """llama eager window reentrant softcap experts lora padding packing own_loss block_hook
-adversarial prefix_cache biases some_whole""".split()
-TENSOR_REFUSED = {
-    "fused": "it cuts no layer by columns and then by rows",
+adversarial prefix_cache biases some_whole no_keywords no_keywords_reentrant sinks
+convolution convolution+padding linear_attention linear_attention+padding one_shift""".split()
+UNCUT = {
+    "fused": "its plan cuts no layer by columns and then by rows",
     "wrong_plan": "splitting changes its output",
-    "one_head": "twice the degree does not divide",
-    "module_hook": "its Linear has a hook",
 }
 REFUSED = {
+    "inner_reentrant": "cannot follow a reentrant recomputation",
     "one_head": "does not divide the model's 1 key/value heads",
-    "convolution": "mixes tokens outside",
+    "only_mixers": "would have to compute each MambaMixer on all tokens",
     "zero_shift": "mixes tokens outside",
     "looping_experts": "its path depends on its tokens",
     "late_positions": "counts the positions",
@@ -72,6 +72,9 @@ def test_a_loop_has_the_weights_of_plain_python_through_a_kill(case):
 def test_every_kind_of_model_and_loss_has_the_weights_of_plain_python(case, kind):
     run = launch(case, "run", [LOOPS, "out.pt", *EXACT, "autocast"], options=two(kind))
     assert run.text().count("microbatch of 12 in llama") == 2, run.text()  # once in each step
+    assert "tp_plan of Qwen3DecoderLayer" not in run.text(), run.text()
+    assert "computes each Lfm2ShortConv on all tokens" in run.text(), run.text()
+    assert "computes each GptOssAttention" not in run.text(), run.text()
     assert_as_plain(case, EXACT)
     assert_as_plain(case, ["autocast"], tolerance=5e-3)
 
@@ -86,8 +89,9 @@ def test_four_workers_split_sequences_of_any_length(case, kind):
 
 
 @pytest.mark.soak
-def test_a_wrong_split_is_never_trained(case):
-    launch(case, "run", [LOOPS, "out.pt", *REFUSED], options=TWO)
+@both
+def test_a_wrong_split_is_never_trained(case, kind):
+    launch(case, "run", [LOOPS, "out.pt", *REFUSED], options=two(kind))
     for name, message in torch.load(case.folder / "out.pt").items():
         assert REFUSED[name] in message, (name, message)
     run = launch(case, "other", [LOOP, "out.json"], options=TWO, status=2)
@@ -95,10 +99,11 @@ def test_a_wrong_split_is_never_trained(case):
 
 
 @pytest.mark.soak
-def test_a_wrong_plan_is_never_trained(case):
-    launch(case, "run", [LOOPS, "out.pt", *TENSOR_REFUSED], options=two("tensor"))
-    for name, message in torch.load(case.folder / "out.pt").items():
-        assert TENSOR_REFUSED[name] in message, (name, message)
+def test_blocks_without_a_usable_plan_keep_whole_weights(case):
+    run = launch(case, "run", [LOOPS, "out.pt", *UNCUT], options=two("tensor"))
+    for reason in UNCUT.values():
+        assert f"since {reason}" in run.text(), run.text()
+    assert_as_plain(case, list(UNCUT))
 
 
 @pytest.mark.soak
@@ -192,13 +197,20 @@ def test_a_run_resumes_with_another_degree(case):
 @pytest.mark.soak
 @pytest.mark.cold
 @pytest.mark.parametrize(
-    ("backend", "shapes"), [("aot_eager", {}), ("inductor", {"ONE_LENGTH": "1"})]
+    ("backend", "shapes", "name"),
+    [
+        ("aot_eager", {}, "llama"),
+        ("aot_eager", {}, "no_keywords"),
+        ("aot_eager", {}, "convolution"),
+        ("inductor", {"ONE_LENGTH": "1"}, "llama"),
+    ],
 )
-def test_a_compiled_model_has_the_weights_of_plain_python(case, backend, shapes):
+def test_a_compiled_model_has_the_weights_of_plain_python(case, backend, shapes, name):
     env = {"BACKEND": backend, **shapes}
-    run = launch(case, "run", [LOOPS, "out.pt", "llama"], options=TWO, env=env)
-    assert re.search("compiled exchanges: [1-9]", run.text()), run.text()
-    assert_as_plain(case, ["llama"], env=shapes)
+    run = launch(case, "run", [LOOPS, "out.pt", name], options=TWO, env=env)
+    if name != "convolution":  # The recomputation of a mixer is not compiled.
+        assert re.search("compiled exchanges: [1-9]", run.text()), run.text()
+    assert_as_plain(case, [name], env=shapes)
 
 
 @pytest.mark.soak

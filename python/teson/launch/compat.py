@@ -256,6 +256,9 @@ SPLIT_MODELS = PRETRAINED._replace(
     names={
         "transformers.modeling_utils:AttentionInterface": "get_interface=",
         "transformers.modeling_utils:PreTrainedModel": "self._loss_function=",
+        "transformers.modeling_layers:GradientCheckpointingLayer": (
+            "self._gradient_checkpointing_func="
+        ),
     }
 )
 SPLIT_TORCH = TORCH._replace(

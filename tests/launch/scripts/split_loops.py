@@ -4,6 +4,7 @@ Arguments: an output file, and the names of cases, or "model+loss" of two cases.
 The file gets each case's values and weights.
 """
 
+import functools
 import os
 import sys
 
@@ -78,14 +79,32 @@ def with_wrong_plan():
     return model
 
 
+def with_recomputed_attention():
+    """These blocks pass no keywords on, so a recomputation would not know of the split."""
+
+    class Recomputed(torch.nn.Module):
+        def forward(self, hidden_states, **keywords):
+            run = functools.partial(self.inner, **keywords)
+            return torch.utils.checkpoint.checkpoint(run, hidden_states, use_reentrant=True)
+
+    model = build("nemotron")
+    for layer in model.model.layers:
+        wrapper = Recomputed()
+        wrapper.inner = layer.self_attn
+        layer.self_attn = wrapper
+    return model
+
+
 def with_hook(register):
     model = build()
     register(model.model.layers[1].mlp.up_proj)
     return model
 
 
-def with_mlp(function):
-    """Returns a model whose MLPs end with `function`, which also gets a parameter of zeros."""
+def with_mlp(function, places=("mlp", "input_layernorm")):
+    """Returns a model whose blocks have layers that end with `function`, in several `places`.
+
+    The function also gets a parameter of zeros."""
 
     class Mlp(torch.nn.Linear):
         def forward(self, hidden):
@@ -93,12 +112,16 @@ def with_mlp(function):
 
     model = build()
     for layer in model.model.layers:
-        layer.mlp = Mlp(32, 32)
-        layer.mlp.zeros = torch.nn.Parameter(torch.zeros(32))
+        for place in places:
+            setattr(layer, place, mlp := Mlp(32, 32))
+            mlp.zeros = torch.nn.Parameter(torch.zeros(32))
     return model
 
 
 WINDOW = {"use_sliding_window": True, "sliding_window": 3, "max_window_layers": 1}
+LINEAR = {"layer_types": ["linear_attention", "full_attention"], "head_dim": 8}
+LINEAR |= {"linear_key_head_dim": 4, "linear_value_head_dim": 4}
+LINEAR |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
 MODELS = {
     "llama": build,
     "eager": lambda: build(attn_implementation="eager", tie_word_embeddings=True),
@@ -111,11 +134,20 @@ MODELS = {
     "biases": lambda: with_noise(build(attention_bias=True, mlp_bias=True)),
     "loaded": loaded,
     "deep": lambda: build(num_hidden_layers=4),
-    # The following models are refused.
+    "no_keywords": lambda: checkpointed(build("nemotron")),
+    "no_keywords_reentrant": lambda: checkpointed(build("nemotron"), is_reentrant=True),
+    "sinks": lambda: with_noise(build("gpt_oss", num_local_experts=4, num_experts_per_tok=2)),
+    # One layer of some blocks needs all tokens.
+    "convolution": lambda: checkpointed(build("lfm2", full_attn_idxs=[0])),
+    "linear_attention": lambda: checkpointed(build("qwen3_5_text", **LINEAR), is_reentrant=True),
+    "one_shift": lambda: with_mlp(lambda x, zeros: x + zeros * x.roll(1, 1), places=["mlp"]),
+    # Tensor parallelism cannot cut these models.
     "fused": lambda: build("phi3", pad_token_id=0),
     "wrong_plan": with_wrong_plan,
+    # The following models are refused.
+    "inner_reentrant": with_recomputed_attention,
     "one_head": lambda: build(num_key_value_heads=1),
-    "convolution": lambda: build("lfm2", full_attn_idxs=[0]),
+    "only_mixers": lambda: build("mamba"),
     "looping_experts": lambda: build("qwen3_moe", experts_implementation="eager", **EXPERTS),
     "zero_shift": lambda: with_mlp(lambda hidden, zeros: hidden + zeros * hidden.roll(1, 1)),
     "late_positions": lambda: with_mlp(lambda x, _: x * (torch.arange(x.size(1)) < 999)[:, None]),

@@ -7,6 +7,8 @@ windows need no support here.
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -18,7 +20,9 @@ from teson.launch.compat import SPLIT_MODELS, Original
 from . import group
 from .split_tensor import TOKENS
 
-KEYWORD = "teson_sequence"  # A block passes the keywords that it does not know on to attention.
+# Most blocks pass the keywords that they do not know on to attention, and so also to a
+# recomputation of attention alone. In the other blocks, attention goes by `running`.
+KEYWORD = "teson_sequence"
 _HEADS = 2
 
 
@@ -27,7 +31,12 @@ class Sequence(NamedTuple):
 
     length: int
     positions: Tensor | None  # FlashAttention finds packed sequences by these.
+    cuts_layers: bool  # whether the block is under tensor parallelism
+    has_gradient: bool
     stand_in: Original | None = None  # It takes the place of attention during a check.
+
+
+running: Sequence | None = None  # that of the running block, if the block is split
 
 
 @functools.cache
@@ -42,6 +51,44 @@ def adapt() -> None:
     SPLIT_MODELS.replace(path, get_interface)
 
 
+@contextmanager
+def within(sequence: Sequence | None) -> Iterator[None]:
+    global running
+    outer = running
+    running = sequence
+    try:
+        yield
+    finally:
+        running = outer
+
+
+def expect_no_recomputation(sequence: Sequence, module: torch.nn.Module) -> None:
+    """A recomputation of only a part of a block would not find the `running` sequence."""
+    if sequence.has_gradient and not torch.is_grad_enabled():
+        raise Refusal(
+            f"{group.current.option} cannot follow a reentrant recomputation of "
+            f"{type(module).__name__} alone; checkpoint whole blocks instead"
+        )
+
+
+@functools.cache
+def remembering(checkpoint: Original) -> Original:
+    """Returns a function like `checkpoint`, whose recomputation has the same `running` sequence.
+
+    It is the same object each time, since Dynamo guards it."""
+
+    def run(sequence: Sequence | None, function: Original, *arguments: object) -> object:
+        with within(sequence and sequence._replace(has_gradient=torch.is_grad_enabled())):
+            return function(*arguments)
+
+    def remember(function: Original, *arguments: object) -> object:
+        if not torch.compiler.is_compiling():  # A graph has its recomputation built in.
+            function = functools.partial(run, running, function)
+        return checkpoint(function, *arguments)
+
+    return remember
+
+
 def _attend(
     attention: Original,
     module: torch.nn.Module,
@@ -52,28 +99,58 @@ def _attend(
     **keywords: Any,
 ) -> Any:
     """The inputs are (batch, heads, tokens, size). The output has its tokens before its heads."""
-    sequence = keywords.pop(KEYWORD, None)
+    has_keyword = KEYWORD in keywords
+    sequence = keywords.pop(KEYWORD) if has_keyword else running
     if sequence is None:
         return attention(module, query, key, value, *others, **keywords)
-    if not group.current.cuts_layers and key.size(1) % group.current.size:
+    if not has_keyword:
+        expect_no_recomputation(sequence, module)
+    if sequence.cuts_layers and query.size(2) != sequence.length:
+        raise ValueError("the plan does not cut its attention")
+    if not sequence.cuts_layers and key.size(1) % group.current.size:
         heads = key.size(1)
         raise Refusal(
-            f"--context-parallel {group.current.size} does not divide the model's {heads} "
+            f"{group.current.option} {group.current.size} does not divide the model's {heads} "
             f"key/value heads; the highest degree that does is {heads & -heads}"
         )
     if sequence.stand_in:
         return sequence.stand_in(query, key, value), None
-    if group.current.cuts_layers:  # The inputs are some heads of all tokens already.
+    if sequence.cuts_layers:  # The inputs are some heads of all tokens already.
         return attention(module, query, key, value, *others, **keywords)
     if keywords.get("position_ids") is not None:
         keywords["position_ids"] = sequence.positions
     if torch.is_autocast_enabled(value.device.type):  # Attention would cast them after the trip.
         query = query.to(value.dtype)
         key = key.to(value.dtype)
+    if by_head := _own_heads(module, query.size(1)):
+        keywords = {name: by_head.get(id(each), each) for name, each in keywords.items()}
+        module = _WithOwnHeads(module, by_head)  # type: ignore[assignment]
     inputs = [each.transpose(1, 2) for each in (query, key, value)]
     inputs = [each.transpose(1, 2) for each in _exchange(inputs, sequence.length, True)]
     output = attention(module, *inputs, *others, **keywords)[0]
     return _exchange([output], sequence.length, False)[0], None
+
+
+def _own_heads(module: torch.nn.Module, heads: int) -> dict[int, Tensor]:
+    """Returns this rank's part of each parameter with a number for each head, by its id.
+
+    Attention sinks are such a parameter."""
+    ranks = group.current
+    found = (each for each in module._parameters.values() if each is not None)
+    by_head = (each for each in found if each.shape == (heads,))
+    return {id(each): each.chunk(ranks.size)[ranks.rank] for each in by_head}
+
+
+class _WithOwnHeads:
+    """Takes the place of a module in a call of its attention function."""
+
+    def __init__(self, module: torch.nn.Module, by_head: dict[int, Tensor]) -> None:
+        self._module = module
+        self._by_head = by_head
+
+    def __getattr__(self, name: str) -> object:
+        value = getattr(self._module, name)
+        return self._by_head.get(id(value), value)
 
 
 @torch.library.custom_op("teson::exchange_heads", mutates_args=())

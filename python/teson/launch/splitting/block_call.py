@@ -27,6 +27,12 @@ def _parameters_of(forward: Original) -> list[str]:
     return list(inspect.signature(forward).parameters)[1:]
 
 
+@functools.cache
+def _takes_any_keyword(forward: Original) -> bool:
+    parameters = inspect.signature(forward).parameters.values()
+    return any(each.kind == each.VAR_KEYWORD for each in parameters)
+
+
 class BlockCall:
     """A block's arguments by name. The first is the hidden states."""
 
@@ -38,6 +44,7 @@ class BlockCall:
         self._positional = len(positional)  # Reentrant checkpointing needs them to stay so.
         self.arguments = dict(zip(self._names, positional)) | keywords
         self.hidden = self.arguments.pop(self._names[0])
+        self.cuts_layers = False  # whether to split the call by tensor parallelism
 
     def map_tokens(self, function: Callable[[Tensor, int], Tensor]) -> dict[str, Any]:
         """Returns the arguments, with `function` applied to each tensor that goes by token.
@@ -52,16 +59,22 @@ class BlockCall:
     def run(self, forward: Original, hidden: Tensor, arguments: dict[str, Any]) -> Any:
         keywords = {self._names[0]: hidden, **arguments}
         positional = list(map(keywords.pop, self._names[: self._positional]))
-        return forward(*positional, **keywords)
+        sequence = keywords.get(attention.KEYWORD, attention.running)
+        if not _takes_any_keyword(type(self.block).forward):
+            keywords.pop(attention.KEYWORD, None)
+        with attention.within(sequence):
+            return forward(*positional, **keywords)
 
     def split(self, stand_in: Original | None = None) -> tuple[Tensor, dict[str, Any]]:
         """Returns the hidden states and the other arguments for this rank's tokens."""
-        arguments = (
-            dict(self.arguments) if group.current.cuts_layers else self.map_tokens(_own_part)
+        arguments = dict(self.arguments) if self.cuts_layers else self.map_tokens(_own_part)
+        arguments[attention.KEYWORD] = attention.Sequence(
+            length=self.hidden.size(TOKENS),
+            positions=self.arguments.get("position_ids"),
+            cuts_layers=self.cuts_layers,
+            has_gradient=torch.is_grad_enabled(),
+            stand_in=stand_in,
         )
-        positions = self.arguments.get("position_ids")
-        length = self.hidden.size(TOKENS)
-        arguments[attention.KEYWORD] = attention.Sequence(length, positions, stand_in)
         return own_tokens(self.hidden), arguments
 
     def join(self, output: Any) -> Any:

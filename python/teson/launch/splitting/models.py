@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import types
-import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
@@ -23,20 +22,18 @@ from transformers.modeling_utils import PreTrainedModel
 
 from teson.launch import Refusal
 from teson.launch.compat import SPLIT_MODELS, SPLIT_TORCH, Original
-from teson.launch.runtime import notes, process
+from teson.launch.runtime import process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.runtime.notices import Cost
 from teson.launch.state.values import leaves_of
 from teson.launch.tensor.sharded_compile import never_compile
 
-from . import attention, check, group, loss, tensor_plan
+from . import attention, choice, group, loss, mixers, tensor_plan
 from .block_call import BlockCall, own_random_numbers
 from .fused_head import splitting_fused_head
 from .split_tensor import TOKENS, gathered, is_split, joined, own_tokens
 
-_GUIDE = "docs/guides/launch_gpus.md#train-on-long-sequences"
-# For each block that has passed its check, whether it was training, and the types of its modules.
-_checked: weakref.WeakKeyDictionary[nn.Module, set[object]] = weakref.WeakKeyDictionary()
+_MIXERS_SHARE_MAX = 0.5
+_uncompiled = functools.cache(torch.compiler.disable)
 
 
 @dataclasses.dataclass
@@ -45,16 +42,17 @@ class _Item:
 
     forwards: dict[nn.Module, Original] = dataclasses.field(default_factory=dict)  # the originals
     parameters: set[int] = dataclasses.field(default_factory=set)  # of the calls that were split
+    blocks: dict[nn.Module, list[nn.Module]] = dataclasses.field(default_factory=dict)  # by trunk
+    mixers: dict[nn.Module, choice.Way] = dataclasses.field(default_factory=dict)  # by block
+    patches: ExitStack = dataclasses.field(default_factory=ExitStack)
     # The next fields describe the running call of a trunk, the model that has the blocks.
     may_drop_cache: bool = False
     dropped_cache: Cache | None = None
     shape: tuple[int, ...] = ()  # the batch and the length, once a block has been split
-    # The rest is for tensor parallelism. The list has the sequence of the running block, once its
-    # attention has been told that. An entry None means that the block is not split.
-    sequence: list[attention.Sequence | None] = dataclasses.field(default_factory=lambda: [None])
+    # The rest is for tensor parallelism.
     sublayer: tensor_plan.Sublayer | None = None  # the one that is running split
     sublayers: dict[nn.Module, tensor_plan.Sublayer] = dataclasses.field(default_factory=dict)
-    refusals: dict[nn.Module, str] = dataclasses.field(default_factory=dict)  # by block
+    unplanned: dict[nn.Module, str] = dataclasses.field(default_factory=dict)  # why, by block
 
 
 _item = _Item()
@@ -78,8 +76,8 @@ def _stacks_in(module: nn.Module, trunk: nn.Module) -> Iterator[tuple[nn.Module,
         yield from _stacks_in(child, module if isinstance(module, PreTrainedModel) else trunk)
 
 
-def _size_of(stack: tuple[nn.Module, list[nn.Module]]) -> int:
-    return sum(each.numel() for block in stack[1] for each in block.parameters())
+def _size_of(modules: Iterable[nn.Module]) -> int:
+    return sum(each.numel() for module in modules for each in module.parameters())
 
 
 @contextmanager
@@ -88,20 +86,24 @@ def splitting(roots: Iterable[nn.Module]) -> Iterator[bool]:
     global _item
     attention.adapt()
     _item = _Item()
-    with ExitStack() as patches:
-        for table in (_item.forwards, _item.sublayers, _item.refusals):
+    with _item.patches as patches:
+        for table in (_item.forwards, _item.blocks, _item.mixers, _item.sublayers, _item.unplanned):
             patches.callback(table.clear)
+        patches.callback(setattr, attention, "running", None)
         for model in dict.fromkeys(x for root in roots for x in _outermost(root, PreTrainedModel)):
             if stacks := list(_stacks_in(model, model)):
-                trunk, blocks = max(stacks, key=_size_of) if len(stacks) > 1 else stacks[0]
-                _split(model, trunk, blocks, patches)
+                if len(stacks) > 1:
+                    stacks.sort(key=lambda stack: -_size_of(stack[1]))
+                _split(model, *stacks[0])
         patches.enter_context(splitting_fused_head(_may_split))
         path = "torch.autograd:_engine_run_backward"
         patches.enter_context(SPLIT_TORCH.wrapping(path, _refuse_partial_gradients))
         yield bool(_item.forwards)
 
 
-def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module], patches: ExitStack) -> None:
+def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module]) -> None:
+    patches = _item.patches
+
     def replace(module: nn.Module, function: Original) -> None:
         if module not in _item.forwards:
             _item.forwards[module] = module.forward
@@ -109,13 +111,16 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module], patches: ExitS
             patches.enter_context(SPLIT_TORCH.overriding(module, forward=method))
 
     replace(trunk, _run_trunk)
+    _item.blocks[trunk] = blocks
     for block in blocks:
+        if block not in _item.forwards:
+            _wrap_checkpointing(block, attention.remembering)
         replace(block, _run_block)
     sublayers = []
     try:
         sublayers = tensor_plan.sublayers_of(model, blocks) if group.current.cuts_layers else []
-    except Refusal as refusal:  # The item may only generate with this model, or not call it.
-        _item.refusals.update(dict.fromkeys(blocks, str(refusal)))
+    except tensor_plan.UnusablePlan as reason:
+        _item.unplanned.update(dict.fromkeys(blocks, str(reason)))
     for sublayer in sublayers:
         _item.sublayers[sublayer.module] = sublayer
         replace(sublayer.module, _run_sublayer)
@@ -130,6 +135,12 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module], patches: ExitS
     if hasattr(model, "generate") and loss.is_standard(model.loss_function):
         function = _loss_for(model.loss_function)
         patches.enter_context(SPLIT_MODELS.overriding(model, _loss_function=function))
+
+
+def _wrap_checkpointing(block: nn.Module, wrap: Original) -> None:
+    if function := vars(block).get("_gradient_checkpointing_func"):
+        overriding = SPLIT_MODELS.overriding(block, _gradient_checkpointing_func=wrap(function))
+        _item.patches.enter_context(overriding)
 
 
 @functools.cache
@@ -180,6 +191,7 @@ def _leave_trunk(trunk: nn.Module, output: Any) -> None:
         _item.dropped_cache = None
     if not _item.shape:
         return
+    _judge_mixers(_item.blocks[trunk])
     batch, length = _item.shape
     for name, value in list(output.items() if isinstance(output, Mapping) else enumerate(output)):
         if not isinstance(value, tuple) or name == "hidden_states":
@@ -211,61 +223,74 @@ class _DroppedCache:
 @_eager
 def _run_block(block: nn.Module, *arguments: Any, **keywords: Any) -> Any:
     forward = _item.forwards[block]
+    call = BlockCall(block, arguments, keywords)
+    if group.current.cuts_layers:
+        call.arguments[attention.KEYWORD] = None
     with ExitStack() as stack:
-        if group.current.cuts_layers and block not in _item.refusals:
-            keywords[attention.KEYWORD] = None
-            _item.sequence.clear()
-            stack.callback(setattr, _item, "sequence", [None])
-        prepared = _prepare(block, arguments, keywords, stack)
-        if prepared is None:
-            return forward(*arguments, **keywords)
-        call, hidden, own = prepared
-        output = call.run(forward, hidden, own)
+        split = _prepare(call, stack)
+        if split is None:
+            return call.run(forward, call.hidden, call.arguments)
+        output = call.run(forward, *split)
     return call.join(output)
 
 
-def _prepare(
-    block: nn.Module, arguments: tuple[Any, ...], keywords: dict[str, Any], stack: ExitStack
-) -> tuple[BlockCall, Tensor, dict[str, Any]] | None:
-    """Returns the call with its inputs for this rank, or None if the call needs all tokens."""
-    call = BlockCall(block, arguments, keywords)
+def _prepare(call: BlockCall, stack: ExitStack) -> tuple[Tensor, dict[str, Any]] | None:
+    """Returns the call's inputs for this rank, or None if the call needs all tokens."""
+    block = call.block
     if call.hidden.size(TOKENS) < group.current.size:
         return None
-    for name, cache in call.arguments.items():
-        if isinstance(cache, Cache):
-            if not _item.may_drop_cache:
-                _warn_of_cache()
-                return None
-            _item.dropped_cache = cache
-            call.arguments[name] = None
-    if block in _item.refusals:
-        raise Refusal(_item.refusals[block])
+    caches = {name: each for name, each in call.arguments.items() if isinstance(each, Cache)}
+    if caches and not _item.may_drop_cache:
+        _warn_of_cache()
+        return None
     modules = list(block.modules())
-    obstacle = _hook_in(modules) or _trained_input(call)
-    state = block.training, *map(type, modules)
-    if not obstacle and state not in _checked.setdefault(block, set()):
-        found = check.obstacle_of(call, _item.forwards[block])
-        if found is None:
-            return None
-        obstacle = found
-    if obstacle:
-        raise Refusal(
-            f"{group.current.option} cannot split {type(block).__name__}, since "
-            f"{obstacle}. Use --shards instead ({_GUIDE})"
-        )
-    _checked[block].add(state)
+    if obstacle := _hook_in(modules):
+        raise choice.refusal(block, obstacle)
+    call.arguments |= dict.fromkeys(caches)
+    way = choice.way_of(call, _item.forwards[block], _item.unplanned.get(block))
+    if way is None:
+        call.arguments |= caches
+        return None
+    call.cuts_layers = way.cuts_layers
+    if obstacle := _trained_input(call):
+        raise choice.refusal(block, obstacle)
+    if way.mixer:
+        _gather_in_mixer(block, way)
+    _item.dropped_cache = next(iter(caches.values()), _item.dropped_cache)
     _item.shape = call.hidden.shape[:2]
     _item.parameters.update(id(x) for each in modules for x in each._parameters.values())
     if block.training:
         stack.enter_context(own_random_numbers(call.hidden.device))
-    return call, *call.split()
+    return call.split()
+
+
+def _gather_in_mixer(block: nn.Module, way: choice.Way) -> None:
+    if block not in _item.mixers:
+        _item.mixers[block] = way
+        _item.patches.enter_context(mixers.gathering(block.get_submodule(way.mixer)))
+        _wrap_checkpointing(block, _uncompiled)  # The mixer would break the block's graph.
+
+
+def _judge_mixers(blocks: list[nn.Module]) -> None:
+    """Every rank computes the mixers whole, so a model that is mostly mixers would gain nothing."""
+    ways = {each: _item.mixers.get(each) for each in blocks}
+    found = {block: block.get_submodule(way.mixer) for block, way in ways.items() if way}
+    if not found:
+        return
+    block, mixer = next(iter(found.items()))
+    why = _item.mixers[block].why_whole
+    share = _size_of(found.values()) / _size_of(blocks)
+    whole = f"each {type(mixer).__name__} on all tokens, which is {share:.0%} of the weights"
+    if share > _MIXERS_SHARE_MAX:
+        raise choice.refusal(block, f"{why}. Every worker would have to compute {whole}")
+    problem = f"only a part of {type(block).__name__} is split, since {why}"
+    choice.warn_once(f"{problem}. Every worker of a group computes {whole}")
 
 
 def _warn_of_cache() -> None:
     if torch.is_grad_enabled():
         text = "a training pass asks for a key/value cache, so its tokens are not split"
-        warn = functools.partial(process.worker().warn, Cost(f"{text}; pass use_cache=False"))
-        notes.agree("a cache in a split model", warn)
+        choice.warn_once(f"{text}; pass use_cache=False")
 
 
 def _hook_in(modules: list[nn.Module]) -> str:
@@ -285,7 +310,7 @@ def _hook_in(modules: list[nn.Module]) -> str:
 def _trained_input(call: BlockCall) -> str:
     """Names an input whose gradient would differ between the ranks."""
     rest = call.arguments
-    if not group.current.cuts_layers:
+    if not call.cuts_layers:
         rest = call.map_tokens(lambda tensor, _: tensor.detach())
     for name, value in rest.items():
         if any(isinstance(each, Tensor) and each.requires_grad for each in leaves_of(value)):
@@ -297,11 +322,10 @@ def _trained_input(call: BlockCall) -> str:
 def _run_sublayer(module: nn.Module, *arguments: Any, **keywords: Any) -> Any:
     """An MLP gets no keywords, so it follows the attention before it, also in a recomputation."""
     forward = _item.forwards[module]
-    if attention.KEYWORD in keywords:
-        _item.sequence = [keywords[attention.KEYWORD]]
-    if not _item.sequence:
-        raise tensor_plan.unusable("it does not cut attention by columns and then by rows")
-    if (sequence := _item.sequence[0]) is None:
+    sequence = keywords.get(attention.KEYWORD, attention.running)
+    if sequence is None or sequence.cuts_layers:
+        attention.running = sequence
+    if sequence is None or not sequence.cuts_layers:
         return forward(*arguments, **keywords)
     call = BlockCall(module, arguments, keywords)
     hidden = tensor_plan.all_tokens(call.hidden, sequence.length)
@@ -356,7 +380,10 @@ def _refuse_partial_gradients(run: Original, *arguments: Any, **keywords: Any) -
     return run(*arguments, **keywords)
 
 
-for _function in (_enter_trunk, _leave_trunk, _prepare, _own_input, joined, BlockCall.join):
+for _function in (_enter_trunk, _leave_trunk, _prepare, _own_input, joined):
     never_compile(_function)
+never_compile(BlockCall.__init__)
+never_compile(BlockCall.join)
 never_compile(BlockCall.run, with_callees=False)
 never_compile(own_random_numbers.__wrapped__)  # type: ignore[attr-defined]
+never_compile(attention.within.__wrapped__)  # type: ignore[attr-defined]

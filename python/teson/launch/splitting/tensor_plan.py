@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from teson.common.transfers import tree_sum
-from teson.launch import Refusal
 from teson.launch.tensor.pieces import Cut
 from teson.launch.tensor.plain_weights import linear_on_piece
 from teson.launch.tensor.sharded_tensor import ShardedTensor
@@ -35,11 +34,8 @@ class Sublayer(NamedTuple):
     outputs: list[nn.Module]  # the modules whose results are partial sums
 
 
-def unusable(reason: str) -> Refusal:
-    return Refusal(
-        f"--tensor-parallel cannot follow the model's tp_plan, since {reason}. Use "
-        "--context-parallel or --shards instead"
-    )
+class UnusablePlan(Exception):
+    """Its text says why the model's `tp_plan` cannot be followed."""
 
 
 @functools.cache
@@ -67,7 +63,7 @@ def sublayers_of(model: Any, blocks: list[nn.Module]) -> list[Sublayer]:
             outputs = [module for module, style in styles.items() if style == "rowwise"]
             found.append(Sublayer(child, linears, outputs))
     if not found:
-        raise unusable("it cuts no layer by columns and then by rows")
+        raise UnusablePlan("its plan cuts no layer by columns and then by rows")
     return found
 
 
@@ -77,15 +73,15 @@ def _linears_of(name: str, module: nn.Module, dim: int, adapter: str) -> list[nn
     adapters = (x for side in ("lora_A", "lora_B") for x in getattr(module, side, {}).values())
     known = {*base.parameters(), *(each.weight for each in adapters)}
     if getattr(module, "lora_variant", None) or not known >= set(module.parameters()):
-        raise unusable(f"{name} has another adapter than plain LoRA")
+        raise UnusablePlan(f"{name} has another adapter than plain LoRA")
     layers = [base, *getattr(module, adapter, {}).values()]
     for layer in layers:
         if type(layer) is not nn.Linear or type(weight := layer.weight) is not ShardedTensor:
-            raise unusable(f"{name} is a {type(layer).__name__}, and not a plain Linear")
+            raise UnusablePlan(f"{name} is a {type(layer).__name__}, and not a plain Linear")
         if not weight.is_contiguous() or weight.nbytes != weight.backing.size:
-            raise unusable(f"the weight of {name} is a view")
+            raise UnusablePlan(f"the weight of {name} is a view")
         if weight.size(dim) % (2 * group.current.size):  # Two bf16 numbers travel as one float.
-            raise unusable(f"twice the degree does not divide {name}'s {weight.size(dim)} features")
+            raise UnusablePlan(f"twice the degree does not divide the features of {name}")
     return layers
 
 

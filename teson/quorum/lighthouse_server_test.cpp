@@ -349,6 +349,7 @@ TEST_F(LighthouseServerTest, hung_member_is_expelled_while_all_others_wait) {
   auto order = members[1]->wait_start(patience);
   ASSERT_FALSE(order);
   EXPECT_THAT(order.error().message, HasSubstr("hang"));
+  EXPECT_EQ(order.error().kind, ErrorKind::failed);  // A replacement may well succeed.
 }
 
 TEST_F(LighthouseServerTest, fence_is_heard_on_the_loop_s_thread_without_the_step_loop) {

@@ -212,7 +212,7 @@ void MemberClient::end(const Error& error) {
     state_.leave();
   }
   changed_.notify_all();
-  if (error.kind == ErrorKind::invalid) {
+  if (error.kind != ErrorKind::aborted) {
     log_error("quorum", "{}", error.message);
     if (options_.on_fence) options_.on_fence(std::numeric_limits<std::int64_t>::max());
   }

@@ -63,7 +63,7 @@ struct MemberOptions {
 /// wait for the network, but for wait_start and leave.
 ///
 ///     for (;;) {
-///       TESON_TRY(auto order, member.wait_start(timeout));  // aborted: closed; invalid: refused
+///       TESON_TRY(auto order, member.wait_start(timeout));  // fails once it is out of the job
 ///       communicator = connect(order.record.epoch, order.rank, addresses of order.record.members);
 ///       if (order.apply_prepared) apply the kept gradient;
 ///       if (order.discard) forget lanes and tiles of the step begun;

@@ -21,18 +21,17 @@ class _Connection(sqlite3.Connection):
 
     path = ""
 
-    def _before_commit(self) -> None:
-        if is_spared(self.path) or (writer.current and writer.current.diverts(self.path)):
-            self.rollback()
-        elif self.in_transaction:
-            announce(FileEvent(Change.UPDATE, self.path))
+    def _is_repeating(self) -> bool:
+        return is_spared(self.path) or bool(writer.current and writer.current.diverts(self.path))
 
     def commit(self) -> None:
-        self._before_commit()
+        if self._is_repeating():
+            self.rollback()
         super().commit()
 
     def __exit__(self, *error: Any) -> Any:
-        self._before_commit()
+        if self._is_repeating():
+            self.rollback()
         return super().__exit__(*error)
 
 

@@ -66,6 +66,7 @@ TORCH = Dependency(
         "torch.nn:Linear": "forward=",
         "torch.nn:Parameter": "grad= data=",
         "torch.nn.modules.batchnorm": "_NormBase",
+        "torch.nn.modules.instancenorm": "_InstanceNorm",
         "torch.nn.utils": "get_total_norm=",
         "torch.nn.utils.clip_grad": "_get_total_norm=",
         "torch.nn.utils.parametrize": "_maybe_set=",

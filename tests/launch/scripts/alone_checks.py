@@ -109,6 +109,7 @@ def statistics_of_any_norm_are_merged_as_in_a_plain_loop():
     norms = [layers.BatchNorm1d(2), layers.BatchNorm1d(2, momentum=None), layers.BatchNorm1d(2)]
     norms += [layers.InstanceNorm1d(2, track_running_stats=True), layers.BatchNorm1d(2).double()]
     model = layers.ModuleList([*norms, layers.BatchNorm1d(2).eval()])
+    model[5].running_var[0] = torch.inf
     twin = copy.deepcopy(model)
     isolation = ItemIsolation(ModelIndex({"model": model}), "a call", may_write=False)
 
@@ -131,6 +132,12 @@ def statistics_of_any_norm_are_merged_as_in_a_plain_loop():
     twin[2](torch.randn(3, 2, 5))
     isolation.merge([no_changes() | {"statistics": {2: dict(twin[2].named_buffers())}}])
     torch.testing.assert_close(model.state_dict(), twin.state_dict())
+
+    tied = layers.Sequential(layers.BatchNorm1d(2), layers.BatchNorm1d(2))
+    tied[1].running_mean = tied[0].running_mean
+    with ItemIsolation(ModelIndex({"model": tied}), "a call", may_write=False).item() as changes:
+        tied(torch.randn(3, 2))
+    assert "written" in changes  # so the items are computed in order
 
 
 def microbatches_may_use_their_gradients():

@@ -127,7 +127,8 @@ class ItemIsolation:
         changes = no_changes()
         vectors = {vector: vector.clone() for vector in self._vectors}
         stamps = list(map(stamp, self._compared))
-        yield changes
+        with self._statistics.counting():
+            yield changes
         for module, mode in zip(self._modules, modes):
             if module.training != mode:
                 module.training = mode

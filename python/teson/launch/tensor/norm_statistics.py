@@ -7,22 +7,26 @@ merged with a few calls for all layers.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.modules.instancenorm import _InstanceNorm
 
 KEYS = "running_mean", "running_var", "num_batches_tracked"
 
 
 class NormStatistics:
-    """The statistics of some layers, as a list with the buffers of `KEYS` for each layer."""
+    """The statistics of some layers, as a list with the three buffers of `KEYS` for each layer."""
 
     def __init__(self, norms: Iterable[Any]) -> None:
-        tracking = (each for each in norms if each.track_running_stats)
-        self._norms = [each for each in tracking if _has_statistics(each)]
+        tracking = [each for each in norms if each.track_running_stats and _has_statistics(each)]
+        # Layers that share a buffer are left to the general handling of changed buffers.
+        users = Counter(id(norm._buffers[key]) for norm in tracking for key in KEYS)
+        self._norms = [x for x in tracking if all(users[id(x._buffers[k])] == 1 for k in KEYS)]
         groups = defaultdict(list)
         for index, buffer in enumerate(self.buffers()):
             groups[buffer.dtype, buffer.device, buffer.ndim].append(index)
@@ -48,6 +52,15 @@ class NormStatistics:
                 values[index] = part
         return values
 
+    @contextmanager
+    def counting(self) -> Iterator[None]:
+        """InstanceNorm does not count its passes, so this does it for the length of an item."""
+        with ExitStack() as hooks:
+            for norm in self._norms:
+                if isinstance(norm, _InstanceNorm):
+                    hooks.enter_context(norm.register_forward_hook(_count_pass))
+            yield
+
     def take_back(self, old: list[Tensor]) -> list[Tensor] | None:
         """Restores a result of `pack`. Returns the statistics that it replaces, if they differ."""
         new = self.pack()
@@ -68,7 +81,7 @@ class NormStatistics:
     def _from_layers(self, layers: dict[int, dict[str, Tensor]], old: list[Tensor]) -> list[Tensor]:
         new = old.copy()
         for index, values in layers.items():
-            new[len(KEYS) * index : len(KEYS) * (index + 1)] = [values[key] for key in KEYS]
+            new[3 * index : 3 * index + 3] = [values[key] for key in KEYS]
         return new
 
     def _add(self, old: list[Tensor], new: list[Tensor]) -> None:
@@ -80,10 +93,12 @@ class NormStatistics:
         distances = _numbers(torch._foreach_norm(moves, math.inf))
         decays = {}
         for number, (norm, before, after, tracked) in enumerate(zip(self._norms, *counts)):
-            passes = after - before  # InstanceNorm does not count its passes.
-            if not (passes or any(distances[2 * number : 2 * number + 2])):
+            passes = after - before  # A subclass may update its statistics without counting.
+            own = 3 * number, 3 * number + 1
+            has_moved = any(distances[2 * number : 2 * number + 2])  # An infinity gives a NaN here.
+            if not (passes or (has_moved and not all(torch.equal(old[i], new[i]) for i in own))):
                 continue
-            for index in (3 * number, 3 * number + 1):
+            for index in own:
                 if norm.momentum is None:
                     added = new[index] * after - old[index] * before
                     buffers[index].copy_((buffers[index] * tracked + added) / (tracked + passes))
@@ -94,7 +109,13 @@ class NormStatistics:
             torch._foreach_sub_(targets, olds)
             torch._foreach_mul_(targets, list(decays.values()))
             torch._foreach_add_(targets, news)
-        torch._foreach_add_(buffers[2::3], [after - before for before, after in zip(*counts[:2])])
+        counted = [not isinstance(each, _InstanceNorm) for each in self._norms]
+        additions = [(after - before) * keeps for before, after, keeps in zip(*counts[:2], counted)]
+        torch._foreach_add_(buffers[2::3], additions)
+
+
+def _count_pass(norm: Any, *_: object) -> None:
+    norm.num_batches_tracked += norm.training
 
 
 def _numbers(scalars: Iterable[Tensor]) -> list[Any]:
@@ -104,4 +125,5 @@ def _numbers(scalars: Iterable[Tensor]) -> list[Any]:
 
 
 def _has_statistics(norm: torch.nn.Module) -> bool:
-    return all(norm._buffers.get(key) is not None for key in KEYS)
+    """Whether the layer has the buffers of torch's own layers: two vectors and a count."""
+    return [getattr(norm._buffers.get(key), "ndim", None) for key in KEYS] == [1, 1, 0]

@@ -112,18 +112,22 @@ for step in job.steps(range(6)):
     if (is_first_leader or step > 2) and rank == 0:  # as if a clock decided
         torch.save(Fatal(), sys.argv[1].format(step))
 """
-# The connection outlives the blocks. The first process to commit step 5 dies right afterwards.
+# The first process dies within its second transaction of step 5, which has reached the file.
 DATABASE = """
-database = sqlite3.connect("steps.db", timeout=60)
-job.once(lambda: database.execute("create table if not exists steps (step)") and None)
 for step in job.steps(range(1, 8)):
     train()
     if rank == 0:
-        database.execute("insert into steps values (?)", [step])
+        database = sqlite3.connect("steps.db")
+        database.execute("pragma cache_size = 1")
+        database.execute("create table if not exists steps (step, filler)")
+        database.execute("insert into steps values (?, '')", [step])
         database.commit()
+        database.execute("update steps set filler = zeroblob(20000)")
         if step == 5 and not os.path.exists("died"):
             os.mknod("died")
             os.kill(os.getpid(), 9)
+        database.commit()
+        database.close()
 """
 HDF5 = """
 import h5py
@@ -232,7 +236,9 @@ def test_a_transaction_that_runs_again_adds_its_rows_once(case, replicas):
     (case.folder / "a.py").write_text(LOOP + DATABASE)
     sets = ["checkpoint.every=3", f"cluster.min_replicas={replicas}"]
     run = launch(case, "run", ["a.py"], replicas=replicas, sets=sets)
-    rows = sqlite3.connect(case.folder / "steps.db").execute("select * from steps").fetchall()
+    database = sqlite3.connect(case.folder / "steps.db")
+    assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+    rows = database.execute("select step from steps").fetchall()
     assert [step for (step,) in rows] == list(range(1, 8)), run.text()
     assert len(run.summary()["failures"]) == 1, run.text()
 

@@ -20,7 +20,8 @@ TWO = ["--context-parallel=2"]
 both = pytest.mark.parametrize("kind", ["context", "tensor"])
 EXACT = """llama eager window reentrant softcap experts lora padding packing own_loss block_hook
 adversarial prefix_cache biases some_whole no_keywords no_keywords_reentrant sinks
-convolution convolution+padding linear_attention linear_attention+padding one_shift""".split()
+convolution convolution+padding linear_attention linear_attention+padding one_shift
+convolution+first_probe""".split()
 UNCUT = {
     "fused": "its plan cuts no layer by columns and then by rows",
     "wrong_plan": "splitting changes its output",

@@ -168,6 +168,16 @@ def padding(model, ids):
 
 
 @case()
+def first_probe(model, ids):
+    """Only the first microbatch runs the model in both of its modes."""
+    if ids.size(1) == 23:
+        with torch.no_grad():
+            model.eval()(input_ids=ids)
+        model.train().gradient_checkpointing_enable({"use_reentrant": False})
+    return standard(model, ids)
+
+
+@case()
 def packing(model, ids):
     ids = ids.view(1, -1)
     positions = torch.arange(ids.size(1))[None] % 5

@@ -7,6 +7,7 @@ windows need no support here.
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from .split_tensor import TOKENS
 # recomputation of attention alone. In the other blocks, attention goes by `running`.
 KEYWORD = "teson_sequence"
 _HEADS = 2
+_CHECKPOINT_FUNCTIONS_MAX = 16  # TRL makes a new one in every step.
 
 
 class Sequence(NamedTuple):
@@ -32,7 +34,9 @@ class Sequence(NamedTuple):
     length: int
     positions: Tensor | None  # FlashAttention finds packed sequences by these.
     cuts_layers: bool  # whether the block is under tensor parallelism
+    mixer: torch.nn.Module | None  # the block's child that gets all tokens
     has_gradient: bool
+    thread: int  # that runs the block
     stand_in: Original | None = None  # It takes the place of attention during a check.
 
 
@@ -62,6 +66,13 @@ def within(sequence: Sequence | None) -> Iterator[None]:
         running = outer
 
 
+def running_here() -> Sequence | None:
+    """Another thread of the script may be running a model of its own."""
+    if running is None or torch.compiler.is_compiling() or running.thread == threading.get_ident():
+        return running
+    return None
+
+
 def expect_no_recomputation(sequence: Sequence, module: torch.nn.Module) -> None:
     """A recomputation of only a part of a block would not find the `running` sequence."""
     if sequence.has_gradient and not torch.is_grad_enabled():
@@ -71,8 +82,8 @@ def expect_no_recomputation(sequence: Sequence, module: torch.nn.Module) -> None
         )
 
 
-@functools.cache
-def remembering(checkpoint: Original) -> Original:
+@functools.lru_cache(_CHECKPOINT_FUNCTIONS_MAX)
+def remembering(checkpoint: Original, may_compile: bool) -> Original:
     """Returns a function like `checkpoint`, whose recomputation has the same `running` sequence.
 
     It is the same object each time, since Dynamo guards it."""
@@ -86,7 +97,7 @@ def remembering(checkpoint: Original) -> Original:
             function = functools.partial(run, running, function)
         return checkpoint(function, *arguments)
 
-    return remember
+    return remember if may_compile else torch.compiler.disable(remember)  # type: ignore[no-untyped-call]
 
 
 def _attend(
@@ -100,7 +111,7 @@ def _attend(
 ) -> Any:
     """The inputs are (batch, heads, tokens, size). The output has its tokens before its heads."""
     has_keyword = KEYWORD in keywords
-    sequence = keywords.pop(KEYWORD) if has_keyword else running
+    sequence = keywords.pop(KEYWORD) if has_keyword else running_here()
     if sequence is None:
         return attention(module, query, key, value, *others, **keywords)
     if not has_keyword:

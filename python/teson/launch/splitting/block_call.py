@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -45,6 +46,7 @@ class BlockCall:
         self.arguments = dict(zip(self._names, positional)) | keywords
         self.hidden = self.arguments.pop(self._names[0])
         self.cuts_layers = False  # whether to split the call by tensor parallelism
+        self.mixer: torch.nn.Module | None = None  # the child that is to get all tokens
 
     def map_tokens(self, function: Callable[[Tensor, int], Tensor]) -> dict[str, Any]:
         """Returns the arguments, with `function` applied to each tensor that goes by token.
@@ -72,7 +74,9 @@ class BlockCall:
             length=self.hidden.size(TOKENS),
             positions=self.arguments.get("position_ids"),
             cuts_layers=self.cuts_layers,
+            mixer=self.mixer,
             has_gradient=torch.is_grad_enabled(),
+            thread=threading.get_ident(),
             stand_in=stand_in,
         )
         return own_tokens(self.hidden), arguments

@@ -1,4 +1,4 @@
-"""Checks on a few tokens that a block can be split, before the block's first split call.
+"""Checks on a few tokens that a block can be split in a given way, before its first split call.
 
 A comparison with the unsplit block is not enough, since rounding hides a weak convolution, or one
 that starts at zero. So the block also runs with a NaN in one token, and without its attention. The
@@ -135,7 +135,9 @@ def _difference(sample: BlockCall, forward: Original, expected: Tensor) -> str:
     errors = (found - expected).float().flatten(TOKENS + 1).norm(dim=-1)
     sizes = expected.float().flatten(TOKENS + 1).norm(dim=-1)
     # Rounding may send a few tokens to other experts, but a wrong split changes most ranks' tokens.
-    error = float((errors / sizes.clamp(min=1e-30)).quantile(0.75))
+    own = (errors / sizes.clamp(min=1e-30)).quantile(0.75).cpu()
+    # The ranks must reach the same verdict, although a GPU's kernels may round differently.
+    error = float(group.current.all_gather(own[None, None], group.current.size).max())
     is_exact = expected.itemsize >= 4 and not torch.is_autocast_enabled(expected.device.type)
     tolerance = 0.03 if not is_exact else 1e-4 if expected.is_cpu else 2e-3  # A GPU may use TF32.
     return "" if error <= tolerance else f"splitting changes its output by {100 * error:.2g} %"

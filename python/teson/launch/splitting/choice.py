@@ -61,6 +61,7 @@ def _find(call: BlockCall, forward: Original, why_uncut: str | None) -> Way | No
 
 def _with_mixer(call: BlockCall, forward: Original, obstacle: str) -> Way:
     for name, child in call.block.named_children():
+        call.mixer = child
         with mixers.gathering(child):
             if check.obstacle_of(call, forward) == "":
                 return Way(cuts_layers=False, mixer=name, why_whole=obstacle)

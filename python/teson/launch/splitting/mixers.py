@@ -23,14 +23,14 @@ from .tensor_plan import all_tokens
 
 
 def gathering(mixer: nn.Module) -> AbstractContextManager[object]:
-    """Lets the module gather its tokens whenever its block is split."""
+    """Lets the module gather its tokens in each call of its block that names it as the mixer."""
     return SPLIT_TORCH.overriding(mixer, forward=functools.partial(_run, mixer, mixer.forward))
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
 def _run(mixer: nn.Module, forward: Original, /, *arguments: Any, **keywords: Any) -> Any:
-    sequence = attention.running
-    if sequence is None or sequence.cuts_layers:
+    sequence = attention.running_here()
+    if sequence is None or sequence.mixer is not mixer:
         return forward(*arguments, **keywords)
     attention.expect_no_recomputation(sequence, mixer)
     call = BlockCall(mixer, arguments, keywords)

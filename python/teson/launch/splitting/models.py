@@ -33,7 +33,6 @@ from .fused_head import splitting_fused_head
 from .split_tensor import TOKENS, gathered, is_split, joined, own_tokens
 
 _MIXERS_SHARE_MAX = 0.5
-_uncompiled = functools.cache(torch.compiler.disable)
 
 
 @dataclasses.dataclass
@@ -44,6 +43,7 @@ class _Item:
     parameters: set[int] = dataclasses.field(default_factory=set)  # of the calls that were split
     blocks: dict[nn.Module, list[nn.Module]] = dataclasses.field(default_factory=dict)  # by trunk
     mixers: dict[nn.Module, choice.Way] = dataclasses.field(default_factory=dict)  # by block
+    remembering: set[Original] = dataclasses.field(default_factory=set)  # checkpoint functions
     patches: ExitStack = dataclasses.field(default_factory=ExitStack)
     # The next fields describe the running call of a trunk, the model that has the blocks.
     may_drop_cache: bool = False
@@ -89,7 +89,6 @@ def splitting(roots: Iterable[nn.Module]) -> Iterator[bool]:
     with _item.patches as patches:
         for table in (_item.forwards, _item.blocks, _item.mixers, _item.sublayers, _item.unplanned):
             patches.callback(table.clear)
-        patches.callback(setattr, attention, "running", None)
         for model in dict.fromkeys(x for root in roots for x in _outermost(root, PreTrainedModel)):
             if stacks := list(_stacks_in(model, model)):
                 if len(stacks) > 1:
@@ -113,8 +112,6 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module]) -> None:
     replace(trunk, _run_trunk)
     _item.blocks[trunk] = blocks
     for block in blocks:
-        if block not in _item.forwards:
-            _wrap_checkpointing(block, attention.remembering)
         replace(block, _run_block)
     sublayers = []
     try:
@@ -135,12 +132,6 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module]) -> None:
     if hasattr(model, "generate") and loss.is_standard(model.loss_function):
         function = _loss_for(model.loss_function)
         patches.enter_context(SPLIT_MODELS.overriding(model, _loss_function=function))
-
-
-def _wrap_checkpointing(block: nn.Module, wrap: Original) -> None:
-    if function := vars(block).get("_gradient_checkpointing_func"):
-        overriding = SPLIT_MODELS.overriding(block, _gradient_checkpointing_func=wrap(function))
-        _item.patches.enter_context(overriding)
 
 
 @functools.cache
@@ -254,8 +245,11 @@ def _prepare(call: BlockCall, stack: ExitStack) -> tuple[Tensor, dict[str, Any]]
     call.cuts_layers = way.cuts_layers
     if obstacle := _trained_input(call):
         raise choice.refusal(block, obstacle)
-    if way.mixer:
-        _gather_in_mixer(block, way)
+    call.mixer = block.get_submodule(way.mixer) if way.mixer else None
+    if call.mixer is not None and _item.mixers.get(block) != way:
+        _item.mixers[block] = way
+        _item.patches.enter_context(mixers.gathering(call.mixer))
+    _follow_recomputation(call)
     _item.dropped_cache = next(iter(caches.values()), _item.dropped_cache)
     _item.shape = call.hidden.shape[:2]
     _item.parameters.update(id(x) for each in modules for x in each._parameters.values())
@@ -264,11 +258,15 @@ def _prepare(call: BlockCall, stack: ExitStack) -> tuple[Tensor, dict[str, Any]]
     return call.split()
 
 
-def _gather_in_mixer(block: nn.Module, way: choice.Way) -> None:
-    if block not in _item.mixers:
-        _item.mixers[block] = way
-        _item.patches.enter_context(mixers.gathering(block.get_submodule(way.mixer)))
-        _wrap_checkpointing(block, _uncompiled)  # The mixer would break the block's graph.
+def _follow_recomputation(call: BlockCall) -> None:
+    """The script may switch checkpointing off and on within an item, and so replace the wrapper."""
+    function = vars(call.block).get("_gradient_checkpointing_func")
+    if function and function not in _item.remembering:
+        # A mixer would break the graph of a compiled block within its checkpoint.
+        function = attention.remembering(function, may_compile=call.mixer is None)
+        _item.remembering.add(function)
+        overriding = SPLIT_MODELS.overriding(call.block, _gradient_checkpointing_func=function)
+        _item.patches.enter_context(overriding)
 
 
 def _judge_mixers(blocks: list[nn.Module]) -> None:
@@ -377,7 +375,8 @@ def _refuse_partial_gradients(run: Original, *arguments: Any, **keywords: Any) -
             f"{script_location()} asks torch.autograd.grad for a parameter's gradient, of which "
             f"each worker has only a part under {group.current.option}. Use backward(), or --shards"
         )
-    return run(*arguments, **keywords)
+    with attention.within(attention.running):  # A recomputed sublayer leaves its sequence there.
+        return run(*arguments, **keywords)
 
 
 for _function in (_enter_trunk, _leave_trunk, _prepare, _own_input, joined):

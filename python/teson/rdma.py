@@ -20,6 +20,7 @@ from teson.actor.future import in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.services import warn
 from teson.common.encoding import arrays
+from teson.notices import AsUnderTorchrun
 
 __all__ = [
     "RDMAAction",
@@ -113,7 +114,8 @@ class RDMABuffer:
         finally:
             _drop(key)
         if len(versions) > 1:
-            warn("an RDMABuffer's tensor changed during read_into, so the copy mixes two versions")
+            text = "an RDMABuffer's tensor changed during read_into, so the copy mixes two versions"
+            warn(AsUnderTorchrun(text))
 
     def _write(self, source: Any, timeout: float) -> None:
         starts = range(0, len(source), _PART_BYTES)

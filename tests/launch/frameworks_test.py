@@ -319,7 +319,10 @@ def test_zero_and_fsdp_train_as_shards_under_a_command_that_starts_torchrun(case
         "    print('RESULT', trainer.train().training_loss, trainer.model[0].weight.dtype)\n"
     )
     env = {"PYTHONPATH": str(SCRIPTS)}
-    text = launch(case, "run", ["start.py"], options=["--shards=2"], env=env).text()
+    refused = launch(case, "refused", ["start.py"], options=["--shards=2"], env=env, status=2)
+    assert "only the negatives" in refused.text(), refused.text()
+    options = ["--shards=2", "--accept-changes"]
+    text = launch(case, "run", ["start.py"], options=options, env=env).text()
     first, second = re.findall("RESULT .*", text)
     assert first == second and first.endswith("float32"), text
     for words in ("Trainer's fsdp", "ZeRO-3", "a.py:2 reads WORLD_SIZE", "only the negatives"):

@@ -12,12 +12,12 @@ pytestmark = pytest.mark.one_process
 
 PACKAGE = SOURCE / "python/teson"
 # Each may import only those before it. The package's other modules come last.
-LAYERS = """program wiring common replay moe reliability storage actor job torchrun training.loss
-training.models training.hf training.models.hooks training.models.export training.prepare training
-launch launch.compat launch.calls launch.runtime launch.files launch.tensor launch.state
-launch.graph launch.splitting launch.data launch.step launch.job launch.current launch.serving
-launch.main_process launch.integrations launch.preflight launch.command launch.standby launch.worker
-replicated monarch""".split()
+LAYERS = """program wiring notices common replay moe reliability storage actor job torchrun
+training.loss training.models training.hf training.models.hooks training.models.export
+training.prepare training launch launch.compat launch.calls launch.runtime launch.files
+launch.tensor launch.state launch.graph launch.splitting launch.data launch.step launch.job
+launch.current launch.serving launch.main_process launch.integrations launch.preflight
+launch.command launch.standby launch.worker replicated monarch""".split()
 TABLES = {
     "launch": "launch/compat.py",
     "moe": "launch/compat.py",

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from teson.common.encoding.arrays import MEMORY, Message
+from teson.notices import Unanswered
 
 from . import message, native, ports, services
 from .actor import ActorInstance, endpoints_of, running
@@ -254,7 +255,7 @@ class HostedActor:
         if not self._failure:
             self._failure = raised.report
             # The owner gets no report while it stops this actor or ends, so the failure is printed.
-            services.warn(raised.report.partition("\n")[0])
+            services.warn(Unanswered(raised.report.partition("\n")[0]))
             # The runtime ends the actor by itself only if a broadcast fails within `handle`.
             is_concurrent = getattr(self._methods.get(endpoint), "is_concurrent_endpoint", False)
             if (
@@ -303,10 +304,11 @@ class _BackgroundTasks:
         self._failed.discard(task)
         if _has_unseen_exception(task) and (error := task.exception()):
             lines = traceback.format_exception(type(error), error, error.__traceback__)
-            services.warn(
+            text = (
                 f"a background task of {self._actor} has failed, and has not been awaited yet:\n"
                 + "".join(lines).rstrip()
             )
+            services.warn(Unanswered(text))
 
 
 def _has_unseen_exception(task: asyncio.Task[Any]) -> bool:

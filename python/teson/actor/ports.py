@@ -7,6 +7,8 @@ import itertools
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from teson.notices import AsUnderTorchrun
+
 from . import message, services
 from .actor_mesh import agents
 from .errors import Raised
@@ -47,4 +49,5 @@ def _deliver(key: int, data: bytes) -> None:
     if sink := sinks.get(key):
         sink(data)
     else:
-        services.warn("a value was dropped: its port has been answered, or has lost its receiver")
+        text = "a value was dropped: its port has been answered, or has lost its receiver"
+        services.warn(AsUnderTorchrun(text))

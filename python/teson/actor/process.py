@@ -22,6 +22,8 @@ import traceback
 from collections.abc import Callable
 from typing import Any, cast
 
+from teson.notices import Unanswered
+
 from . import hosting, message, native, services, startup
 from .actor import Actor, ActorInstance, Context, running
 from .actor_mesh import agents, controller
@@ -244,7 +246,9 @@ def _stop_own_actors(seconds: float) -> None:
             continue
         if time.monotonic() - began >= _QUIET_SECONDS:
             services.warn(
-                f"'{hosted.name}' is about to be killed; wait for its calls before a stop"
+                Unanswered(
+                    f"'{hosted.name}' is about to be killed; wait for its calls before a stop"
+                )
             )
             stop(actor, seconds)
 

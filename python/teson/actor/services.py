@@ -12,6 +12,8 @@ import os
 import sys
 from typing import Any
 
+from teson.notices import Notice
+
 MAIN_PROC = 0
 # Actor numbers start at DynamicActors::first_actor (teson/actor/dynamic.h). The built-in actors
 # have fixed numbers, and MAIN owns the meshes that the main program spawns.
@@ -47,7 +49,11 @@ refusal = ""  # why this process cannot use actors
 program_id = 0
 
 
-def warn(line: str) -> None:
+def warn(notice: Notice) -> None:
+    tell(notice)
+
+
+def tell(line: str) -> None:
     with contextlib.suppress(AttributeError, OSError, ValueError):
         sys.stderr.write(f"teson: {line}\n")
 

@@ -12,6 +12,7 @@ from teson.actor import HostMesh, native, process, services, this_proc
 from teson.actor.actor_mesh import controller
 from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
+from teson.notices import Cost
 from teson.program import output_of
 
 from . import variables
@@ -78,7 +79,7 @@ class Allocation:
             life = (
                 f"It outlives this program, and ends after {self.spec.idle_timeout} s without one"
             )
-        services.warn(
+        services.tell(
             f"requested {self} for {self.spec.meshes}. {life}.\n"
             f"  To list such jobs: {tool_command()}\n  To cancel it: {self.kill_command}"
         )
@@ -217,7 +218,7 @@ class _Wait:
         try:
             count = self._launcher.count_hosts()
         except RuntimeError as error:
-            services.warn(f"{error}; still waiting for {self._launcher.describe()}")
+            services.warn(Cost(f"{error}; still waiting for {self._launcher.describe()}"))
             return
         if count == 0:
             self._folder.mark_released()

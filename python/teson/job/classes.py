@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from teson.actor import services
 from teson.actor.unsupported import explain
+from teson.notices import NotChecked
 
 from . import holdings
 from .base import JobTrait
@@ -56,7 +57,7 @@ class LocalJob(JobTrait):
                 stderr=errors,
                 start_new_session=True,
             )
-        services.warn(f"started '{script}' as process {self._process.pid}, with logs in '{logs}'")
+        services.tell(f"started '{script}' as process {self._process.pid}, with logs in '{logs}'")
 
 
 class ProcessJob(JobTrait):
@@ -233,4 +234,6 @@ def _words(what: str, given: Sequence[str]) -> list[str]:
 def _warn_of_another_python(python_exe: str) -> None:
     path = shutil.which(python_exe) or python_exe
     if python_exe != "python" and os.path.dirname(path) != os.path.dirname(sys.executable):
-        services.warn(f"python_exe is ignored: procs use this program's Python, {sys.executable}")
+        services.warn(
+            NotChecked(f"python_exe is ignored: procs use this program's Python, {sys.executable}")
+        )

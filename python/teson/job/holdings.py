@@ -20,6 +20,7 @@ from teson.actor import HostMesh, process, services, this_host, this_proc
 from teson.actor.actor_mesh import controller
 from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
+from teson.notices import Cost, NotChecked
 
 from .allocation import Allocation, InUseError
 from .folder import BATCH_VARIABLE, Folder
@@ -141,10 +142,11 @@ def kill(claim: Claim) -> None:
         holding = _holding(claim)
         if isinstance(holding, Allocation) and claim.key in _refused:
             # Programs kill their jobs in `finally`, which must not end another program's work.
-            services.warn(
+            text = (
                 f"{holding} keeps running, since another program was using it. To cancel it: "
                 f"{holding.kill_command}"
             )
+            services.warn(Cost(text))
             _holdings[claim.key] = None
             _refused.remove(claim.key)
             return
@@ -244,10 +246,11 @@ def _warn_of_ignored_arguments(spec: Spec) -> None:
     given = {**spec.options, **spec.settings}
     for name in "env", "health", "deep_check", "interface":
         if given.get(name):
-            services.warn(
+            text = (
                 f"{name} of this {spec.kind} is ignored, since `teson run` supplies the hosts; "
                 f"give that command --{name.replace('_', '-')}"
             )
+            services.warn(NotChecked(text))
 
 
 def _leases() -> set[_Lease]:
@@ -284,7 +287,7 @@ def _cached_allocation(spec: Spec, cache: str) -> Allocation | None:
     for allocation in running:
         if allocation.spec == spec:
             if not allocation.is_attached:
-                services.warn(f"attaching to {allocation}. To cancel it: {allocation.kill_command}")
+                services.tell(f"attaching to {allocation}. To cancel it: {allocation.kill_command}")
             return allocation
     # A program with several jobs has attached to the others, or has run with this one before.
     is_known = any(job.spec == spec for job in saved)

@@ -54,7 +54,10 @@ TORCH = Dependency(
     "torch",
     "2.7 to 2.16",
     {
-        "torch": "_foreach_norm _foreach_copy_ _foreach_add_ save= load=",
+        "torch": (
+            "_foreach_norm _foreach_copy_ _foreach_add_ _foreach_sub _foreach_sub_ _foreach_mul_ "
+            "save= load="
+        ),
         "torch:Tensor": "_version _backward_hooks _post_accumulate_grad_hooks grad=",
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "

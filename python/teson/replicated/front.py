@@ -17,6 +17,7 @@ from teson.actor.future import in_thread
 from teson.actor.message import script
 from teson.common.encoding import codec
 from teson.launch.serving import Failure
+from teson.notices import NotChecked, Unanswered
 
 from . import named_checkpoints
 from .host_agent import secret_of
@@ -201,7 +202,9 @@ class _Server:
         lock is released last, so the next program cannot meet this one's links."""
         if process.is_running() and not has_failed:
             if failure := self.sequencer.wait_until_idle():  # The owner gets no report by now.
-                services.warn(f"'{self._instance.name}' stops with unanswered calls: {failure}")
+                services.warn(
+                    Unanswered(f"'{self._instance.name}' stops with unanswered calls: {failure}")
+                )
         self.sequencer.end("the actor was stopped")
         self._job.stop(None if process.is_running() else _EXIT_SECONDS)
         self._listener.close()
@@ -213,16 +216,18 @@ class _Server:
 
 def _examine(journal: Journal) -> None:
     if journal.torn_bytes:
-        services.warn(
+        text = (
             f"a crash has left the last {journal.torn_bytes:,} bytes of '{journal.folder}' "
             "unfinished. They are dropped, and belong to no answered call"
         )
+        services.warn(Unanswered(text))
     device = journal.folder.stat().st_dev
     with contextlib.suppress(OSError):
         mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
         own = (each for each in mounts if f" {os.major(device)}:{os.minor(device)} " in each)
         if any(each.partition(" - ")[2].startswith("fuse.") for each in own):
-            services.warn(
+            text = (
                 f"'{journal.folder}' is on a FUSE file system. If that mounts a bucket, each call "
                 "uploads a file of the journal, and may not be durable; use a disk or NFS"
             )
+            services.warn(NotChecked(text))

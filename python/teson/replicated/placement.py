@@ -37,6 +37,7 @@ from teson.actor.future import Future, in_thread
 from teson.actor.proc_mesh import result_of
 from teson.actor.shape import Region
 from teson.actor.startup import gpus
+from teson.notices import Cost
 
 from . import layout, tunnel
 from .host_agent import GpuShare, HostAgent, describe_machine
@@ -254,10 +255,11 @@ class Placement(Actor):
             )
         elif verdict == Verdict.UNDRAIN:
             for host in sorted((await _hosts_with_workers(ask)).intersection(size["drained"])):
-                services.warn(
+                text = (
                     f"'{self._settings.name}' stays on '{host}', and its drain is cancelled, since "
                     "no spare has joined; add a spare to the program first"
                 )
+                services.warn(Cost(text))
                 await ask("undrain", host=host)
         elif verdict == Verdict.FAIL and not self._failure.done():
             avoided = [f"host '{host}' is drained" for host in size["drained"]]
@@ -284,4 +286,4 @@ class Placement(Actor):
     def _warn(self, problem: str) -> None:
         if problem not in self._told:
             self._told.add(problem)
-            services.warn(f"'{self._settings.name}' {problem}")
+            services.warn(Cost(f"'{self._settings.name}' {problem}"))

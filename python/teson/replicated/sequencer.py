@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from teson.actor import SupervisionError, services
 from teson.common.encoding import codec
+from teson.notices import NotChecked, Unanswered
 
 from .job_client import Checkpoint
 from .journal import DamagedJournal, Journal, Kind
@@ -166,7 +167,7 @@ class Sequencer:
         try:
             self._metrics.add(number, outcome, is_read)
         except OSError as error:
-            services.warn(f"cannot write the metrics of call {number}: {error}")
+            services.warn(NotChecked(f"cannot write the metrics of call {number}: {error}"))
 
     def _begin(self, number: int) -> None:
         self._journal.begin_segment(number)
@@ -174,10 +175,11 @@ class Sequencer:
         self._first_own_call = number
         self._metrics.open(end=number)
         if number > 1 and not (self._journal.folder / ORIGIN_FILE).exists():
-            services.warn(
+            text = (
                 f"'{self._journal.folder}' has no journal, so the actor goes on from its newest "
                 f"checkpoint. Any call after call {number - 1} is lost"
             )
+            services.warn(NotChecked(text))
         while self._early:
             self._accept(*self._early.pop(0))
 
@@ -213,10 +215,11 @@ class Sequencer:
             name = _endpoint_of(self._journal.read(Kind.CALL, key) or b"")
             later = self._first_own_call - key - 1
             others = f" and {later} later calls" if later else ""
-            services.warn(
+            text = (
                 f"the last program has ended without an answer to call {key} ({name}){others}. "
                 "Such calls are left out"
             )
+            services.warn(Unanswered(text))
         self._journal.add_outcome(key, _VOID)
 
     def _finish(self, key: int, result: bytes | Exception) -> None:
@@ -236,7 +239,9 @@ class Sequencer:
             if key is None or self._journal.has(Kind.OUTCOME, key):
                 return has_answered
             if key not in self._pending:  # Its caller was an earlier program.
-                services.warn(f"call {key} is left out, since the job has failed in it: {reason}")
+                services.warn(
+                    Unanswered(f"call {key} is left out, since the job has failed in it: {reason}")
+                )
             if key < 0:
                 self._finish(key, _void(reason))
             else:

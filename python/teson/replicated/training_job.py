@@ -13,6 +13,7 @@ from typing import IO
 
 from teson.actor import services
 from teson.actor.proc_mesh import result_of
+from teson.notices import Cost
 
 from .host_agent import job_environment
 from .job_client import JobClient
@@ -77,10 +78,11 @@ class TrainingJob:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return True
             if tries * _RESTART_SECONDS == _QUIET_SECONDS:
-                services.warn(
+                text = (
                     f"'{self._settings.name}' waits for an earlier job to save and end. If that "
                     f"job is stuck, kill its `teson launch --run-dir {self._settings.run_dir}`"
                 )
+                services.warn(Cost(text))
             if self._is_stopping.wait(_RESTART_SECONDS):
                 break
         return False

@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 import functools
 
+from teson.notices import NotChecked
+
 from .. import services
 
 
@@ -12,7 +14,7 @@ from .. import services
 def say_ignored(subject: str, alternative: str) -> None:
     """Prints a notice once. Procs print none, since each proc imports the same script again."""
     if services.own_proc == services.MAIN_PROC:
-        services.warn(f"Monarch's {subject} is ignored; {alternative}")
+        services.warn(NotChecked(f"Monarch's {subject} is ignored; {alternative}"))
 
 
 class InvalidReferenceReason(enum.Enum):

@@ -26,6 +26,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from teson.common.encoding import arrays
+from teson.notices import NotChecked
 
 from .. import services
 from ..services import warn
@@ -242,9 +243,10 @@ def _examine(path: str, value: object) -> _Pickled:
             del _settled[path]
             return _Pickled(b"", uses, {}, digest)
         if script.program.path:
-            warn(
+            text = (
                 f"the global {path} is not sent ({error}); procs get theirs by importing the script"
             )
+            warn(NotChecked(text))
         return _Pickled(b"", uses, {})
     if pickled.mutables:
         del _settled[path]
@@ -307,7 +309,8 @@ def warn_of_own_settings(cls: type) -> None:
         with script.loading:
             for path, sent in pickle.loads(_pack(name)[1]).items():
                 if _differs(path, sent) and not _equals(path, sent):
-                    warn(f"{name} gets the main program's {path}; pass this proc's as an argument")
+                    text = f"{name} gets the main program's {path}; pass this proc's as an argument"
+                    warn(NotChecked(text))
 
 
 def _equals(path: str, sent: _Global) -> bool:
@@ -358,11 +361,13 @@ def _apply(received: dict[str, _Global]) -> None:
                 setattr(script.find(owner), path.rpartition(".")[2], value)
                 continue
             if path not in _globals and script.is_imported(path) and _may_be_per_proc(value):
-                warn(f"importing the script here gave another {path}; actors use the program's")
+                text = f"importing the script here gave another {path}; actors use the program's"
+                warn(NotChecked(text))
             script.namespace()[path] = value
     for path, each in newer.items():  # `_members` cannot see setattr, or an alias of the class.
         for name in dict(each.methods ^ _methods_of(path)):
-            warn(f"the program's {path}.{name} is not sent; patch it as `{path}.{name} = ...`")
+            text = f"the program's {path}.{name} is not sent; patch it as `{path}.{name} = ...`"
+            warn(NotChecked(text))
     _globals.update(newer)
     _packed.clear()
 

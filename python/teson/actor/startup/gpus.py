@@ -14,6 +14,8 @@ import sys
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple
 
+from teson.notices import Cost
+
 from .. import services
 from ..ownership import Address, Place
 
@@ -171,7 +173,9 @@ def hide_reserved() -> None:
         taken = {position for each in here for position in each.positions}
         show_only(os.environ, count, [each for each in range(count) if each not in taken])
         if len(taken) == count:
-            services.warn(f"this proc sees no GPU, since '{here[0].actor}' has those of its host")
+            services.warn(
+                Cost(f"this proc sees no GPU, since '{here[0].actor}' has those of its host")
+            )
     _refuse_later_lists(here)
 
 

@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from teson.launch import StateDict
 from teson.launch.runtime import notes, process, randomness
 from teson.launch.runtime.analysis import tolerating_errors
-from teson.launch.runtime.notices import Cost
 from teson.launch.state.values import ValueWriter, digest, from_bytes, is_data
+from teson.notices import Cost
 
 from .dealing.streams import StreamCollator
 from .loaders import HeadStart, journal_of, parts_of

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime.call_site import is_scripts_call, script_location
-from teson.launch.runtime.notices import NotChecked, Notice
+from teson.notices import NotChecked, Notice
 
 from . import landlock
 

@@ -10,7 +10,7 @@ from typing import Any
 from teson.common.imports import AfterImport
 from teson.launch.compat import BITSANDBYTES, CAUSAL_LOSS, TRITON, Original
 from teson.launch.runtime import process
-from teson.launch.runtime.notices import Cost, show
+from teson.notices import Cost, show
 
 
 def adapt_gpu_libraries() -> None:

@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from teson.launch import Refusal
-
-from .notices import NotChecked, show
+from teson.notices import NotChecked, show
 
 _skipped: set[str] = set()
 

@@ -22,13 +22,13 @@ from teson.common.imports import collect_garbage_rarely
 from teson.common.library import serve_stacks
 from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
+from teson.notices import Notice, show
 from teson.program import LIBRARY
 from teson.replay import replayed_step
 from teson.torchrun.deadlock import answer_about_servers
 
 from . import native
 from .call_site import is_internal
-from .notices import Notice, show
 from .output import Output
 
 # `teson launch --check` ends the first of several epochs after this many iterations.

@@ -18,10 +18,10 @@ from pathlib import Path
 from teson.common.file_events import FileEvent, muted
 from teson.common.kept_files import KeptFiles
 from teson.common.replacing import write_json
+from teson.notices import Cost
 
 from . import file_journal, notes, process
 from .call_site import is_scripts_call
-from .notices import Cost
 
 STAGING = ".teson-partial"  # the folder in which an export is written before it is renamed
 _JOURNALS_MAX = 16

@@ -17,10 +17,10 @@ from teson.launch.graph.originals import Role, parts_of
 from teson.launch.graph.reader import ABSENT
 from teson.launch.graph.writer import Unsavable
 from teson.launch.runtime import process
-from teson.launch.runtime.notices import AsUnderTorchrun, NotChecked
 from teson.launch.state.attributes import attributes_of, load_attributes
 from teson.launch.state.registry import UncomparedState
 from teson.launch.step.runner import StepRunner
+from teson.notices import AsUnderTorchrun, NotChecked
 
 from .graph.originals import ActorOriginals, Changed
 from .graph.reader import ActorReader

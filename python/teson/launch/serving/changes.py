@@ -22,7 +22,6 @@ from teson.launch import Refusal
 from teson.launch.graph import kinds, set_layout
 from teson.launch.graph.digests import digest_of
 from teson.launch.graph.writer import Unsavable
-from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.bulk import checksum_of
 from teson.launch.state.census import Place, Values, assign_all, listed, runs_in_threads
 from teson.launch.state.holders import (
@@ -43,6 +42,7 @@ from teson.launch.state.values import ValueWriter, digest, map_leaves
 from teson.launch.state.variables import ATOMS, is_user_class
 from teson.launch.step.runner import StepRunner
 from teson.launch.tensor.elements import checksums, is_ordinary
+from teson.notices import NotChecked
 
 from .actor_state import SAVING_ADVICE, ActorState
 from .graph.writer import ActorWriter, is_resource

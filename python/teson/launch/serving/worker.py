@@ -16,12 +16,12 @@ from teson.launch import current
 from teson.launch.calls import Call, Outcome, may_be_transient
 from teson.launch.graph.digests import Digest, digest_of
 from teson.launch.runtime import process, randomness
-from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.values import hash_text, map_leaves
 from teson.launch.step.loop_scope import LoopScope
 from teson.launch.step.rounds import Claims, Item, Round, RoundKind, is_power_of_two
 from teson.launch.tensor.elements import dense
 from teson.launch.tensor.sharded_tensor import full_tensor
+from teson.notices import NotChecked
 
 from .actor_state import ActorState
 from .appends import Appends

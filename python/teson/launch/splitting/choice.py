@@ -10,7 +10,7 @@ from torch import nn
 from teson.launch import Refusal
 from teson.launch.compat import Original
 from teson.launch.runtime import notes, process
-from teson.launch.runtime.notices import Cost
+from teson.notices import Cost
 
 from . import check, group, mixers
 from .block_call import BlockCall

@@ -14,7 +14,7 @@ import torch
 from teson.common.devices import tensor_at
 from teson.launch import Refusal
 from teson.launch.compat import TORCH_SWAPPING
-from teson.launch.runtime.notices import Cost, show
+from teson.notices import Cost, show
 
 from .rounds import LaneBuffer, Workers
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 
 from teson.launch import Refusal
-from teson.launch.runtime.notices import Cost
+from teson.notices import Cost
 
 from .rounds import Workers
 

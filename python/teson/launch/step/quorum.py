@@ -21,15 +21,6 @@ from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
 from teson.launch.runtime import block_journals, native, notes, rollback, settings
 from teson.launch.runtime.heap import map_large_blocks
-from teson.launch.runtime.notices import (
-    Accepted,
-    AsUnderTorchrun,
-    Cost,
-    NotChecked,
-    Notice,
-    accepts_changes,
-    show,
-)
 from teson.launch.runtime.process import (
     Process,
     is_deterministic,
@@ -42,6 +33,15 @@ from teson.launch.state.values import ValueReader, ValueWriter, hash_text
 from teson.launch.tensor.shard_group import ShardGroup
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 from teson.launch.tensor.torch_calls import TorchCalls
+from teson.notices import (
+    Accepted,
+    AsUnderTorchrun,
+    Cost,
+    NotChecked,
+    Notice,
+    accepts_changes,
+    show,
+)
 
 from . import gpu_memory
 from .rounds import Claims, Item, LaneBuffer, Round, RoundKind, Script, T, Version, Workers

@@ -19,9 +19,9 @@ from teson.launch import Refusal
 from teson.launch.calls import Call
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.runtime.native import StepMetrics
-from teson.launch.runtime.notices import Accepted, Notice, accepts_changes, show
 from teson.launch.state.census import listed
 from teson.launch.state.values import Digests, TensorNames, ValueReader, digest, on_host
+from teson.notices import Accepted, Notice, accepts_changes, show
 
 T = TypeVar("T")
 Claims = dict[str, Any]  # what the workers must agree on, by its name in messages (train::Claims)

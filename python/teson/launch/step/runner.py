@@ -20,12 +20,12 @@ from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
-from teson.launch.runtime.notices import Cost, NotChecked, show
 from teson.launch.splitting.items import run_split
 from teson.launch.state.attributes import unkept_attributes
 from teson.launch.state.isolation import Changes, ItemIsolation, no_changes, written_in
 from teson.launch.state.registry import StateRegistry, UncomparedState
 from teson.launch.state.values import ValueWriter, all_from_bytes, digest, from_bytes
+from teson.notices import Cost, NotChecked, show
 
 from . import in_order
 from .expert_routing import layers_for

@@ -11,10 +11,10 @@ from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.files import private_copies, results
 from teson.launch.graph.kept_data import without_data
 from teson.launch.runtime import process, randomness
-from teson.launch.runtime.notices import Cost, show
 from teson.launch.state.comparison import ComparedState
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import Digests, TensorNames, ValueReader, as_data, digest, is_data
+from teson.notices import Cost, show
 
 from . import stored_states
 from .loop_scope import LoopScope

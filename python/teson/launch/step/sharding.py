@@ -13,7 +13,6 @@ from typing import Any
 import torch
 
 from teson.launch import Refusal
-from teson.launch.runtime.notices import Cost, show
 from teson.launch.state.model_index import power_iteration_vectors
 from teson.launch.state.values import TensorNames
 from teson.launch.tensor.elements import is_ordinary
@@ -31,6 +30,7 @@ from teson.launch.tensor.shard_group import (
 from teson.launch.tensor.sharded_experts import ShardedDispatcher
 from teson.launch.tensor.sharded_tensor import ShardedTensor, forget_pointers, full_tensor
 from teson.moe import experts
+from teson.notices import Cost, show
 
 from . import gpu_memory
 from .gradients.flat import GPU_ALIGNMENT

@@ -31,7 +31,6 @@ from teson.launch import Refusal, compat
 from teson.launch.calls import Failure
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
 from teson.launch.files.open_logs import without_logs
-from teson.launch.runtime.notices import AsUnderTorchrun, NotChecked, Notice
 from teson.launch.state.census import (
     Census,
     Place,
@@ -63,6 +62,7 @@ from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
 from teson.launch.state.values import change_marker, is_data
+from teson.notices import AsUnderTorchrun, NotChecked, Notice
 
 from .rounds import RoundKind, Workers, is_power_of_two
 

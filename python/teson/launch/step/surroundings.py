@@ -14,7 +14,6 @@ from teson.launch.data.batch_makers import find_batch_makers, unrecorded_changes
 from teson.launch.data.sources import DataSources, Progress
 from teson.launch.graph.script_graph import ScriptGraph
 from teson.launch.runtime.analysis import tolerating_errors
-from teson.launch.runtime.notices import AsUnderTorchrun, Cost, NotChecked
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.constants import Constants
 from teson.launch.state.found_state import Found
@@ -24,6 +23,7 @@ from teson.launch.state.identity.rebinding import find_bindings, rebinding
 from teson.launch.state.offsets import load_offsets, save_offsets
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.stamps import backward_hooks
+from teson.notices import AsUnderTorchrun, Cost, NotChecked
 
 from .in_order import Ordering
 from .loop_scope import LoopScope

@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 import torch
 
-from teson.launch.runtime.notices import Cost
+from teson.notices import Cost
 
 from . import gpu_memory
 from .rounds import Workers

@@ -13,9 +13,9 @@ import torch
 from teson.common.replacing import write_json
 from teson.launch import Refusal
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
-from teson.launch.runtime.notices import NotChecked, Notice
 from teson.launch.runtime.process import Process, is_deterministic
 from teson.launch.state.values import Digests, digest, from_bytes
+from teson.notices import NotChecked, Notice
 
 from .rounds import Round, RoundKind
 

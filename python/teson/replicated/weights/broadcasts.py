@@ -14,6 +14,7 @@ from collections.abc import Iterator
 import torch
 
 from teson.actor.services import warn
+from teson.notices import Cost
 
 from . import nccl
 from .connection import ERRORS, Connection, watch
@@ -91,7 +92,7 @@ def send(
             raise
         _failures[frozenset(gpus)] += 1
         when = "from now on" if _failures[frozenset(gpus)] == FAILURES_MAX else "this time"
-        warn(f"the broadcast of the weights has failed ({error}); {when} they go over TCP")
+        warn(Cost(f"the broadcast of the weights has failed ({error}); {when} they go over TCP"))
         return Status.BROKEN
     del _failures[frozenset(gpus)]
     return Status.SENT

@@ -21,10 +21,10 @@ import torch
 from teson.launch import NamedObjects, StateDict
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import notes, process
-from teson.launch.runtime.notices import AsUnderTorchrun, Cost, NotChecked, Notice
 from teson.launch.state.census import listed
 from teson.launch.state.values import as_data, digest, hash_text, is_data, leaves_of
 from teson.launch.state.variables import module_variable
+from teson.notices import AsUnderTorchrun, Cost, NotChecked, Notice
 
 from .batches import LOAD_ALL_REMEDY, DeferredBatch, DeferredList, tokens_in
 from .passes import DealtPass, Plan, dealing, has_fixed_order

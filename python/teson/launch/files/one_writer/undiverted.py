@@ -20,7 +20,7 @@ from teson.common.file_events import Change, FileEvent, muted
 from teson.common.kept_files import files_in
 from teson.launch.runtime import notes
 from teson.launch.runtime.call_site import is_scripts_call
-from teson.launch.runtime.notices import NotChecked, Notice
+from teson.notices import NotChecked, Notice
 
 from ..unshared import UnsharedPaths
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from teson.launch.runtime.call_site import is_scripts_call, script_location
-from teson.launch.runtime.notices import NotChecked, Notice
+from teson.notices import NotChecked, Notice
 
 _MARKS_MAX = 64  # between two rounds
 

@@ -23,7 +23,7 @@ from teson.common.file_events import is_muted, muted
 from teson.common.kept_files import KeptFiles
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
-from teson.launch.runtime.notices import NotChecked, Notice
+from teson.notices import NotChecked, Notice
 
 from .. import mappings, programs, repeats
 from ..interception import intercepting
@@ -83,6 +83,11 @@ class Writer:
         """The guard at this place is true on every worker, and may decide on later writes."""
         if self._has_peers:
             self._unguarded.guard = guard
+
+    def has_other_writers(self, path: str) -> bool:
+        """Whether all workers are running the code that writes this real path."""
+        is_unguarded = not (self.is_in_block or self._is_in_round or is_muted())
+        return is_unguarded and self._has_peers and path not in self._unshared
 
     @contextmanager
     def following(self, timing: Timing) -> Iterator[None]:

@@ -13,8 +13,8 @@ from typing import Any
 
 from teson.launch import current
 from teson.launch.runtime import process
-from teson.launch.runtime.notices import NotChecked, show
 from teson.launch.runtime.settings import source_files
+from teson.notices import NotChecked, show
 
 _SCALED = ("gradient_accumulation_steps", "steps_per_generation", "generation_batch_size")
 _WORLD_SIZE = re.compile(r"[^#]*(WORLD_SIZE|world_size|num_processes|device_count)")
@@ -50,25 +50,33 @@ def settle_batch(trainer: Any) -> None:
         "larger batch that torchrun would take, or keep the batch and trade "
         "per_device_train_batch_size for accumulation",
     )
-    for difference in _differences(trainer) if lanes > 1 else ():
-        show(NotChecked(f"the result may not be torchrun's, since {difference}"), "warning")
+    if lanes > 1:
+        _warn_of_world_size()
+        _stop_at_shared_negatives(trainer)
 
 
-def _differences(trainer: Any) -> list[str]:
-    found = [
-        f"{os.path.basename(path)}:{number} reads {match[1]}, which is 1 here. If it divides the "
-        "batch by that, the batch is too large: give --lanes 1"
-        for path in source_files(process.worker().settings["script.command"]).values()
-        for number, line in enumerate(linecache.getlines(path), 1)
-        if (match := _WORLD_SIZE.match(line))
-    ][:1]
+def _warn_of_world_size() -> None:
+    for path in source_files(process.worker().settings["script.command"]).values():
+        for number, line in enumerate(linecache.getlines(path), 1):
+            if match := _WORLD_SIZE.match(line):
+                text = (
+                    f"the result may not be torchrun's, since {os.path.basename(path)}:{number} "
+                    f"reads {match[1]}, which is 1 here. If it divides the batch by that, the "
+                    "batch is too large: give --lanes 1"
+                )
+                show(NotChecked(text), "warning")
+                return
+
+
+def _stop_at_shared_negatives(trainer: Any) -> None:
+    """These options of contrastive losses need the other ranks' embeddings."""
     losses = getattr(trainer, "loss", None)
     roots = [trainer.model, *(losses.values() if isinstance(losses, dict) else [losses])]
     for module in (each for root in roots if hasattr(root, "modules") for each in root.modules()):
         for name in ("gather_across_devices", "negatives_cross_device"):
             if vars(module).get(name):
-                found.append(
-                    f"{name} gives {type(module).__name__} only the negatives of one microbatch. "
-                    "Raise per_device_train_batch_size, or use `teson torchrun`"
+                current.runner().workers.stop_unless_accepted(
+                    f"{name} would give {type(module).__name__} only the negatives of one "
+                    "microbatch, and not those of all ranks. Switch it off and raise "
+                    "per_device_train_batch_size, or use `teson torchrun`"
                 )
-    return found

@@ -28,11 +28,11 @@ from transformers.training_args import TrainingArguments
 
 from teson.launch import StateDict, current
 from teson.launch.main_process import guards
-from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
 from teson.launch.state.variables import is_user_object
+from teson.notices import NotChecked
 
 from .guarded_state import GuardedState
 from .trackers import Trackers, is_tracker

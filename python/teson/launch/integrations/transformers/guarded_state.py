@@ -13,7 +13,6 @@ from collections.abc import Hashable, Iterator
 from transformers.trainer_callback import TrainerCallback
 
 from teson.launch import current
-from teson.launch.runtime.notices import AsUnderTorchrun
 from teson.launch.state.census import (
     Census,
     Values,
@@ -26,6 +25,7 @@ from teson.launch.state.holders import MISSING, WHOLE, Elements, Holder, Path
 from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.values import leaves_of
 from teson.launch.step.rounds import is_power_of_two
+from teson.notices import AsUnderTorchrun
 
 _SENT_BYTES_MAX = 1 << 20  # This limit is for one event, which may occur in every step.
 _COMPARED_ENTRIES_MAX = 1 << 14  # Longer containers are read in events 1, 2, 4 and so on.

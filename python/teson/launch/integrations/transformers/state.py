@@ -21,13 +21,13 @@ from teson.launch.data.seeking import StreamSeeker
 from teson.launch.graph.kept_data import DataPath, StateWithData, assign_at, data_among, without
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller
-from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
 from teson.launch.state.model_index import tensors_of
 from teson.launch.state.values import as_data, digest, restore_entries
 from teson.launch.state.variables import Variable, walk
 from teson.launch.step.loop_scope import LoopScope
 from teson.launch.step.stored_states import load_changed
+from teson.notices import NotChecked
 
 from .checkpoints import check_best_model
 from .data import (

@@ -14,9 +14,9 @@ from teson.launch.data.dealing.batches import DeferredBatch, loaded
 from teson.launch.data.dealing.dealer import obstacle_of
 from teson.launch.integrations import MixinBase, files
 from teson.launch.main_process.turns import key_of
-from teson.launch.runtime.notices import NotChecked
 from teson.launch.state.values import as_data
 from teson.launch.step.rounds import RoundKind
+from teson.notices import NotChecked
 
 from . import dealt
 from .data import (

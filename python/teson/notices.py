@@ -1,4 +1,4 @@
-"""The warnings of `teson launch`, whose type is the reason why the run may go on.
+"""The warnings of scripts and actors, whose type is the reason why the run may go on.
 
 These are the only such reasons (job::Topic). Anything else takes the exact way, or stops the run.
 """
@@ -22,7 +22,11 @@ class NotChecked(Notice):
 
 
 class AsUnderTorchrun(Notice):
-    """The script would do the same without Tesón."""
+    """The program would do the same without Tesón, under torchrun or Monarch."""
+
+
+class Unanswered(Notice):
+    """A call or a task has failed, and nobody has got an answer that says otherwise."""
 
 
 class Accepted(Notice):

@@ -93,6 +93,8 @@ list(APPEND seeds 270105010902)
 list(APPEND seeds 270108100748)
 # The report of a worker that is expelled for a hang overtakes that of the lighthouse.
 list(APPEND seeds 270108800047)
+# The leader dies while a replica that has started late follows it.
+list(APPEND seeds 270109150236)
 foreach(seed ${seeds})
   add_test(NAME jobs_simulated.scripted.${seed} COMMAND teson_simulated_jobs --scripted --seeds 1 --first ${seed})
 endforeach()

@@ -201,8 +201,9 @@ class Checks {
     bool has_lost_state = false;
     for (const auto& event : *events) {
       has_lost_state |= event.kind == job::EventKind::decision && event.cause.starts_with("resume");
-      // Once all replicas with the state have died, a follower of theirs has to start again.
-      if (has_lost_state && event.cause == "the log that it was catching up with is lost") continue;
+      // Only the leader has that log, so its follower starts again after the leader's death.
+      const bool has_died = has_lost_state || !causes.empty();
+      if (has_died && event.cause == "the log that it was catching up with is lost") continue;
       if (event.kind == job::EventKind::failure) causes.push_back(event.cause);
       if (event.kind == job::EventKind::audit && event.cause != "clean" && expected_.audits_pass)
         fault("an audit of healthy hosts has failed: " + event.cause);

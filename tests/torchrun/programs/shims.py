@@ -102,6 +102,11 @@ def pose_as_accelerator():
 
 
 def allow_torchvision():
-    """PyPI's torchvision cannot load its operators without CUDA, but its import needs two."""
+    """PyPI's torchvision cannot load its operators without CUDA, but its import needs two.
+
+    Returns whether they were missing."""
+    if torch.version.cuda:
+        return False
     for name in ("nms", "qnms"):
         torch.library.define(f"torchvision::{name}", "(Tensor a, Tensor b, float c) -> Tensor")
+    return True

@@ -17,10 +17,29 @@ from litgpt.utils import CLI
 from torch.distributed.fsdp import FullStateDictConfig, FullyShardedDataParallel
 
 
+class Stream(torch.utils.data.IterableDataset):
+    position = 0
+
+    def __iter__(self):
+        while True:
+            self.position += 1
+            seed = 2 * self.position + int(os.environ["RANK"])
+            yield torch.randint(64, (17,), generator=torch.Generator().manual_seed(seed))
+
+
+class StreamingLoader(torch.utils.data.DataLoader):
+    """litgpt leaves the position to its loader, which is litdata's in its own data modules."""
+
+    def state_dict(self):
+        return {"position": self.dataset.position}
+
+    def load_state_dict(self, state):
+        self.dataset.position = state["position"]
+
+
 class Tokens(DataModule):
     def train_dataloader(self):
-        tokens = torch.randint(64, (200, 17), generator=torch.Generator().manual_seed(0))
-        return torch.utils.data.DataLoader(tokens, batch_size=2)
+        return StreamingLoader(Stream(), batch_size=2)
 
     val_dataloader = train_dataloader
 
@@ -29,7 +48,6 @@ shims.kill_at_step(13)
 pretrain.TinyLlama = Tokens
 if os.environ.get("STRATEGY") == "ddp":
     shims.force(Fabric, "__init__", strategy="ddp")
-    shims.force(Fabric, "load", weights_only=False)  # The checkpoint holds our plain loader.
 else:
     _Connector._check_strategy_and_fallback = shims.do_nothing  # It refuses FSDP on CPUs.
     torch.cpu.device_count = lambda: int(os.environ["LOCAL_WORLD_SIZE"])

@@ -42,7 +42,8 @@ def train(checkpoint=None):
 
     utils.check_font = shims.do_nothing  # It downloads one.
     callbacks.add_integration_callbacks = shims.do_nothing  # These are trackers and telemetry.
-    torch.library.impl("torchvision::nms", "cpu", nms.TorchNMS.nms)
+    if lacks_operators:
+        torch.library.impl("torchvision::nms", "cpu", nms.TorchNMS.nms)
     shims.force(AutoBackend, "__init__", device=torch.device("cpu"))
     options = {"trainer": OnCpus, "device": "cpu", "plots": False}
     if checkpoint:
@@ -56,7 +57,7 @@ def train(checkpoint=None):
 os.environ.update(YOLO_OFFLINE="1", YOLO_AUTOINSTALL="0", YOLO_CONFIG_DIR=os.path.abspath("cache"))
 torch.cuda.current_device = lambda: 0
 shims.cuda_to_cpu()
-shims.allow_torchvision()
+lacks_operators = shims.allow_torchvision()
 shims.kill_at_step(13)
 made_up.once("data", write_data)
 train(*sys.argv[1:])

@@ -15,7 +15,7 @@ CLASS_FIELDS_MAX, CLASS_LINES_MAX = 30, 1000
 MORE_FIELDS = {"ChannelState": 52, "JobScenario": 45, "LighthouseState": 38, "RemoteProc": 32}
 MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
 # These parts of `teson launch` infer what a script does (docs/internals/launch.md). Their lines may shrink, but not grow.
-LAUNCH_LINES_MAX = {"state": 4400, "data": 3775, "files": 2625, "main_process": 1300}
+LAUNCH_LINES_MAX = {"state": 4400, "data": 3775, "files": 2600, "main_process": 1300}
 FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder"]
 
 # Written in pieces, so that this file passes its own test.

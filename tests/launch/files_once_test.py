@@ -5,7 +5,6 @@ import os
 import sqlite3
 import subprocess
 import sys
-import zipfile
 
 import pytest
 from harness import TESON
@@ -130,29 +129,6 @@ for step in job.steps(range(1, 8)):
         database.commit()
         database.close()
 """
-# No save has a guard. After the training, one worker comes late, and dies within its save.
-UNGUARDED = """
-import safetensors.torch
-model = job.shard(torch.nn.Linear(8, 8))
-job.keep(model=model)
-for step in job.steps(range(4)):
-    job.accumulate(lambda x: (weight * x * model(torch.ones(8))).sum().backward(), [1, 2, 3, 4])
-    torch.save([model.state_dict(), step], f"{step}.pt")
-    assert torch.load(f"{step}.pt")[1] == step
-    safetensors.torch.save_file(model.state_dict(), f"{step}.safetensors")
-    assert safetensors.torch.load_file(f"{step}.safetensors")["bias"].shape == (8,)
-is_late = job.once(os.getpid) != os.getpid() and sys.argv[1:] and not os.path.exists("died")
-class Last:
-    def __reduce__(self):
-        if is_late:
-            os.mknod("died")
-            os.kill(os.getpid(), 9)
-        return int, (7,)
-while is_late and not os.path.exists("saved"):
-    time.sleep(0.1)
-torch.save(Last(), "last.pt")
-pathlib.Path("saved").touch()
-"""
 HDF5 = """
 import h5py
 def add():
@@ -265,20 +241,6 @@ def test_a_transaction_that_runs_again_adds_its_rows_once(case, replicas):
     rows = database.execute("select step from steps").fetchall()
     assert [step for (step,) in rows] == list(range(1, 8)), run.text()
     assert len(run.summary()["failures"]) == 1, run.text()
-
-
-@pytest.mark.parametrize(
-    "shards", [pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.soak)]
-)
-def test_a_save_without_a_guard_leaves_a_whole_file(case, shards):
-    (case.folder / "a.py").write_text(LOOP + UNGUARDED)
-    dies = shards == 1
-    command, options = ["a.py", *["dies"] * dies], [f"--shards={shards}"]
-    run = launch(case, "run", command, replicas=2, sets=WAITING, options=options)
-    assert (case.folder / "died").exists() == dies, run.text()
-    for name in (*"0123", "last"):
-        assert zipfile.ZipFile(case.folder / f"{name}.pt").testzip() is None
-    assert len(list(case.folder.glob(".teson*"))) == dies
 
 
 @pytest.mark.soak

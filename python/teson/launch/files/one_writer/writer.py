@@ -84,11 +84,6 @@ class Writer:
         if self._has_peers:
             self._unguarded.guard = guard
 
-    def has_other_writers(self, path: str) -> bool:
-        """Whether all workers are running the code that writes this real path."""
-        is_unguarded = not (self.is_in_block or self._is_in_round or is_muted())
-        return is_unguarded and self._has_peers and path not in self._unshared
-
     @contextmanager
     def following(self, timing: Timing) -> Iterator[None]:
         """Surrounds a block on a worker that is not the main process."""

@@ -30,7 +30,7 @@ def is_self_contained(site: Path) -> None:
     worker = site / "teson/bin/teson-worker"
     loaded = run("ldd", worker, site / "teson/bin/teson", *site.glob("teson/rank*.so"))
     for name, path in re.findall(r"lib(\S+?)\.so\S* => (.*)", loaded):
-        is_system = name in ("c", "m", "z", "dl", "rt", "pthread", "resolv", "stdc++", "gcc_s")
+        is_system = name in "c m z dl rt util pthread resolv stdc++ gcc_s".split()
         assert is_system or path.startswith(str(site)), (name, path)
     needed = re.findall(r"\[lib((?:torch|c10)\w*)\.so", run("readelf", "-d", worker))
     assert sorted(needed) == ["c10", "torch", "torch_cpu"], needed

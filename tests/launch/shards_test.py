@@ -94,7 +94,7 @@ def test_a_run_resumes_on_any_layout(case, options):
 def test_what_shards_cannot_do_is_refused_with_the_remedy(case):
     for option, part, status in [
         ("late_backward", "overlap=False", 1),
-        ("discards", "overlap=False", 2),
+        ("discards", "gradients between steps", 2),
         ("aliases", "shares its memory", 2),
         ("writes_once", "after the call", 1),
         ("flat_buffer", "model.4.weight shares its memory", 2),

@@ -5,6 +5,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import zipfile
 
 import pytest
 from harness import TESON
@@ -129,6 +130,23 @@ for step in job.steps(range(1, 8)):
         database.commit()
         database.close()
 """
+# The save has no guard. The worker that does not lead dies in it, after or before the leader's.
+UNGUARDED = """
+for step in job.steps(range(4)):
+    train()
+is_victim = job.once(os.getpid) != os.getpid() and not os.path.exists("died")
+class Last:
+    def __reduce__(self):
+        if is_victim:
+            os.mknod("died")
+            os.kill(os.getpid(), 9)
+        return int, (7,)
+awaited = {"after": is_victim and "saved", "before": not is_victim and "died"}[sys.argv[1]]
+while awaited and not os.path.exists(awaited):
+    time.sleep(0.1)
+torch.save(Last(), "last.pt")
+pathlib.Path("saved").touch()
+"""
 HDF5 = """
 import h5py
 def add():
@@ -241,6 +259,18 @@ def test_a_transaction_that_runs_again_adds_its_rows_once(case, replicas):
     rows = database.execute("select step from steps").fetchall()
     assert [step for (step,) in rows] == list(range(1, 8)), run.text()
     assert len(run.summary()["failures"]) == 1, run.text()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("when", ["after", "before"])
+def test_a_death_in_a_save_without_a_guard_never_leaves_a_damaged_file_with_status_0(case, when):
+    (case.folder / "a.py").write_text(LOOP + UNGUARDED)
+    command, status = ["a.py", when], int(when == "after")
+    run = launch(case, "run", command, status=status, replicas=2, sets=WAITING)
+    assert ("['last.pt'], which is damaged" in run.text()) == bool(status), run.text()
+    if status:
+        launch(case, "run", command, replicas=2)
+    assert zipfile.ZipFile(case.folder / "last.pt").testzip() is None
 
 
 @pytest.mark.soak

@@ -56,7 +56,17 @@ def _end_job() -> None:
             f"the training has ended, but the main process had died while it wrote {lost}, and "
             "nothing has written that since. job.once() lets another worker repeat such a write"
         )
+    process.worker().end_listeners.add(functools.partial(_check_saves, workers))
     current.runner().end()
+
+
+def _check_saves(workers: Any) -> None:
+    if damaged := lost_writes.damaged_saves():
+        workers.stop_unless_accepted(
+            f"the training has ended, but a worker has died while all workers saved {damaged}, "
+            "which is damaged. Repeat the command to save it again from the last checkpoint, and "
+            "put the save under `if rank == 0:` or into job.once()"
+        )
 
 
 def _follow_exit(worker: process.Process) -> None:

@@ -315,6 +315,8 @@ TRACERS = {
 
 @pytest.mark.parametrize("tracer", TRACERS)
 def test_tracers_and_transforms_see_no_hook(case, edited, tracer):
+    if tracer == "jit" and not hasattr(pytest.importorskip("torch").jit, "trace"):
+        pytest.skip("torch 2.16 has no TorchScript")
     line = f"    if step == 2: open(f'{{out}}/{{rank}}', 'w').write(str({TRACERS[tracer]}))\n"
     script = edited({STRIKE: line})
     torchrun(case, *TWO, script[0], "plain")

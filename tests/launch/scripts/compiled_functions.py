@@ -68,7 +68,6 @@ def train(forward=lambda model, x: model(x), update=lambda _: None, activation=n
 
 first_layer = compiled(lambda model: model[0](torch.ones(8)).sum())
 found = {
-    "TorchScript": train(activation=lambda: torch.jit.script(nn.Tanh())),
     "vmap": train(compiled(lambda model, x: torch.vmap(model)(x))),
     "grad": train(compiled(lambda model, x: torch.func.grad(lambda x: model(x).sum())(x), "eager")),
     "teacher": train(compiled(with_teacher)),
@@ -79,4 +78,6 @@ found = {
     "clip": train(update=compiled(lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1))),
     "leader": train(update=on_the_leader_first),
 }
+if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript.
+    found["TorchScript"] = train(activation=lambda: torch.jit.script(nn.Tanh()))
 job.once(lambda: pathlib.Path(sys.argv[1]).write_text(json.dumps(found, indent=1)))

@@ -60,7 +60,9 @@ def the_index_ends_with_any_change_of_structure():
         "model.append(torch.nn.ReLU())",
         "roots['other'] = roots.pop('model')",
     ):
-        scripted = torch.jit.script(torch.nn.Linear(2, 2))
+        scripted = torch.nn.Linear(2, 2)
+        if hasattr(torch.jit, "script"):  # torch 2.16 has no TorchScript.
+            scripted = torch.jit.script(scripted)
         model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), scripted)
         roots = {"model": model}
         index = ModelIndex(roots)

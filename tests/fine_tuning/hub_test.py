@@ -75,6 +75,7 @@ def start_hub(case):
         "HF_HOME": str(case.folder / "cache"),
         "HF_HUB_CACHE": str(case.folder / "cache/hub"),
         "HF_HUB_OFFLINE": "0",
+        "HF_HUB_ETAG_TIMEOUT": "10",  # The user's own value is meant for the real Hub.
         "HF_TOKEN": TOKEN,
         "no_proxy": "127.0.0.1",
     }

@@ -284,6 +284,7 @@ def test_trackers_and_the_hub_get_everything_once(case):
     hub.commits = []
     threading.Thread(target=hub.serve_forever, daemon=True).start()
     env = {"HF_ENDPOINT": f"http://127.0.0.1:{hub.server_port}", "HF_HUB_OFFLINE": "0"}
+    env["HF_HUB_ETAG_TIMEOUT"] = "10"  # The user's own value is meant for the real Hub.
     env |= {"HF_TOKEN": "test", "HF_HOME": str(case.folder / "home"), "HF_HUB_DISABLE_XET": "1"}
     env |= {
         "MLFLOW_TRACKING_URI": (case.folder / "mlruns").as_uri(),

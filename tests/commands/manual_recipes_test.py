@@ -18,7 +18,6 @@ TUTORIALS = {
     "configuration",
     "fine_tuning",
     "install",
-    "lighthouse",
     "memory",
     "own_model",
     "quickstart",
@@ -33,6 +32,8 @@ TUTORIALS = {
 USES_THE_CLONE = re.compile(r"(teson|python) (.*(configs|examples)/|simulate )")
 # These need a cluster, a bucket or the user's own script.
 NEEDS_MORE = re.compile(r"--on |--spares |s3://| train\.py")
+# These belong together, and have a test of their own.
+USES_OWN_LIGHTHOUSE = re.compile(r"TESON_JOB_SECRET=|--job-bind |cluster\.lighthouse=")
 # An indented command with its continuation lines.
 COMMAND = re.compile(r"^    (?:\$ )?((?:.*\\\n)*.*)", re.MULTILINE)
 # From the script's name on, the words are the script's own.
@@ -57,6 +58,8 @@ def blocks_of(page, language):
 
 def is_runnable(recipe):
     if recipe.page in TUTORIALS or NEEDS_MORE.search(recipe.command):
+        return False
+    if USES_OWN_LIGHTHOUSE.search(recipe.command):
         return False
     return bool(USES_THE_CLONE.match(recipe.command))
 
@@ -136,7 +139,7 @@ def test_a_fragment_of_a_launched_loop_passes_the_check(case, page, phrase, scri
 @pytest.mark.parametrize("recipe", RUNNABLE, ids=lambda recipe: recipe.page)
 def test_a_command_that_needs_only_a_clone_succeeds(case, recipe):
     needs_python()
-    if recipe.page == "experts":
+    if "configs/qwen3" in recipe.command:
         needs_transformers()
     enter_checkout(case)
     assert shell(case, recipe.command)
@@ -145,8 +148,8 @@ def test_a_command_that_needs_only_a_clone_succeeds(case, recipe):
 @pytest.mark.soak
 def test_a_job_trains_with_a_standalone_lighthouse(case):
     enter_checkout(case)
-    lines = [command for page, command in recipes() if page == "lighthouse"]
-    secret, lighthouse, train, _for_torchft = lines
+    lines = [command for _, command in recipes() if USES_OWN_LIGHTHOUSE.search(command)]
+    secret, lighthouse, train = lines
     # The tests' machine may be busy, so both sides get a longer heartbeat.
     lighthouse = lighthouse.replace(" &", " --heartbeat-ms 1000 &")
     train += " --set cluster.heartbeat_ms=1000"

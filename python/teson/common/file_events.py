@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import enum
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
+
+from .audit_events import on_audit_event
 
 
 class Change(enum.Enum):
@@ -33,7 +35,7 @@ class FileEvent:
     appends: bool = False  # of AMEND: every write goes to the file's end
 
 
-_AUDITED = frozenset(("open", "os.mkdir", "os.rename", "os.remove"))
+_AUDITED = "open", "os.mkdir", "os.rename", "os.remove"
 _listeners: list[Callable[[FileEvent], None]] = []
 _thread = threading.local()
 
@@ -41,7 +43,8 @@ _thread = threading.local()
 def listen(listener: Callable[[FileEvent], None]) -> None:
     """The listener runs on the thread that makes the change, and is not told of its own changes."""
     if not _listeners:
-        sys.addaudithook(_audit)
+        for name in _AUDITED:
+            on_audit_event(name, partial(_audit, name))
     _listeners.append(listener)
 
 
@@ -93,9 +96,7 @@ def _event_of_open(path: Any, flags: int) -> FileEvent | None:
     return FileEvent(Change.AMEND, path, appends=bool(flags & os.O_APPEND))
 
 
-def _audit(name: str, arguments: tuple[Any, ...]) -> None:
-    if name not in _AUDITED:
-        return
+def _audit(name: str, *arguments: Any) -> None:
     try:
         if name == "open":
             event = _event_of_open(arguments[0], flags=arguments[2])

@@ -12,10 +12,12 @@ import os
 import re
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from teson.common import file_events
+from teson.common.audit_events import on_audit_event
 from teson.torchrun import messages
 from teson.torchrun.link import Link
 from teson.torchrun.sampling import short_digest
@@ -42,16 +44,15 @@ class FileAccesses:
         self._installed: dict[str, set[tuple[str, bool]]] = {}  # what was told of each package
         self._releases: set[str] = set()
         self._not_the_users = tuple(f"{each}/" for each in folders)
-        sys.addaudithook(self._audit)
+        for event in ("open", "os.listdir", "os.scandir"):
+            on_audit_event(event, partial(self._audit, event))
         file_events.listen(self._on_change)
 
     def _on_change(self, event: file_events.FileEvent) -> None:
         if event.change != file_events.Change.MAKE_FOLDER:
             self._tell(event.path, is_changed=True)
 
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in ("open", "os.listdir", "os.scandir"):
-            return
+    def _audit(self, event: str, *arguments: Any) -> None:
         with contextlib.suppress(Exception):  # The argument is no path, or Python is shutting down.
             path = os.fsdecode(arguments[0])
             if event == "open":

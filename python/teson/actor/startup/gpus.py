@@ -10,10 +10,10 @@ from __future__ import annotations
 import json
 import os
 import pathlib
-import sys
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from teson.common.audit_events import on_audit_event
 from teson.notices import Cost
 
 from .. import services
@@ -185,10 +185,9 @@ def _refuse_later_lists(reservations: list[Reservation]) -> None:
     Many actors set that variable in their constructor, or in `bootstrap`.
     """
 
-    def check(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.putenv":
-            name, value = map(os.fsdecode, arguments)
-            for reservation in reservations:
-                reservation.check(f"with {name}, this proc", listed_in({name: value}) or [])
+    def check(*arguments: bytes) -> None:
+        name, value = map(os.fsdecode, arguments)
+        for reservation in reservations:
+            reservation.check(f"with {name}, this proc", listed_in({name: value}) or [])
 
-    sys.addaudithook(check)
+    on_audit_event("os.putenv", check)

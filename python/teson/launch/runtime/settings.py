@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
+from teson.common.audit_events import on_audit_event
 from teson.launch import compat
 
 Settings = dict[str, str]  # the values, by a name such as "job.yaml: learning_rate"
@@ -49,11 +50,8 @@ def watch_job_files(command: list[str], is_output: Callable[[object], bool]) -> 
     """Adds each job file in `command` to the `current` settings when the script reads the file."""
     unread = {os.path.abspath(word.rpartition("=")[2]) for word in command[1:]}
 
-    def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open":
-            return
+    def on_open(path: Any, mode: str, _: int) -> None:
         with contextlib.suppress(Exception):  # The file may be no job file, or fail to parse.
-            path, mode, _ = arguments
             unread.remove(os.path.abspath(path))
             file = pathlib.Path(path)
             module, function = _PARSERS[file.suffix]
@@ -62,9 +60,8 @@ def watch_job_files(command: list[str], is_output: Callable[[object], bool]) -> 
                 parse = getattr(importlib.import_module(module), function)
                 current.update(_flattened(f"{file.name}: ", parse(file.read_text())))
 
-    # An audit hook also runs for each `id()`, and so slows down the hashing of tensors.
     if any(pathlib.Path(path).suffix in _PARSERS for path in unread):
-        sys.addaudithook(audit)
+        on_audit_event("open", on_open)
 
 
 def _flattened(prefix: str, table: dict[str, object]) -> Iterator[tuple[str, str]]:

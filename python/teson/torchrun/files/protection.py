@@ -13,11 +13,11 @@ import errno
 import os
 import shutil
 import stat
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from teson.common.audit_events import on_audit_event
 from teson.common.file_events import Change, FileEvent, holds_data, is_muted
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
@@ -85,7 +85,7 @@ class LoadedFiles:
         self._link = link
         self._paths: set[str] = set()  # with their folders
         if link.verdict == Verdict.PENDING:
-            sys.addaudithook(self._audit)
+            on_audit_event("open", self._on_open)
 
     def add(self, path: Any) -> None:
         if self._link.verdict == Verdict.PENDING and not is_muted():
@@ -101,9 +101,9 @@ class LoadedFiles:
         files = filter(Path.is_file, map(Path, self._paths))
         return [each for each in files if each.stat().st_mtime_ns >= time_ns]
 
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and not arguments[2] & os.O_WRONLY:
-            self.add(arguments[0])
+    def _on_open(self, path: Any, _: object, flags: int) -> None:
+        if not flags & os.O_WRONLY:
+            self.add(path)
 
 
 class Protection:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 import tempfile
 import threading
 import time
@@ -13,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from teson.common.audit_events import on_audit_event
 from teson.common.cache import make_private_folder
 from teson.common.file_events import is_muted, muted
 from teson.torchrun import messages, sampling
@@ -46,7 +46,7 @@ class Snapshots:
         if snapshot := link.job.snapshot:
             saves = (each for each in link.job.past["saves"] if each["stage"] == snapshot["stage"])
             self._older = tuple(f"{path}/" for save in saves for path in save["paths"])
-            sys.addaudithook(self._notice_older_file)
+            on_audit_event("open", self._notice_older_file)
 
     def is_saving(self) -> bool:
         """Whether the calling thread is writing a snapshot, which must not count as a save."""
@@ -174,12 +174,12 @@ class Snapshots:
         report.bytes = part.size
         self._link.send(report)
 
-    def _notice_older_file(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open" or self._steps.count or self._link.is_detached or is_muted():
+    def _notice_older_file(self, file: Any, _: object, flags: int) -> None:
+        if self._steps.count or self._link.is_detached or is_muted():
             return
-        if isinstance(arguments[0], int) or arguments[2] & (os.O_WRONLY | os.O_RDWR):
+        if isinstance(file, int) or flags & (os.O_WRONLY | os.O_RDWR):
             return
-        path = os.path.realpath(os.fsdecode(arguments[0]))
+        path = os.path.realpath(os.fsdecode(file))
         if f"{path}/".startswith(self._older) and os.path.isfile(path):
             self._older_file = path
             self._refuse_mixture()

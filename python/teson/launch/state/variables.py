@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import collections
-import contextlib
 import ctypes
 import dis
 import functools
@@ -34,14 +33,17 @@ class Variable(NamedTuple):
 
     def read(self) -> Any:
         """Returns what the place holds now, or None."""
-        with contextlib.suppress(LookupError, TypeError, ValueError):
-            if isinstance(self.owner, types.CellType):
-                return self.owner.cell_contents
-            if isinstance(self.owner, types.FrameType):
-                return self.owner.f_locals[self.key]
-            if isinstance(self.owner, Variable):
-                return self.owner.read()[self.key]
-            return self.value if self.owner is None else self.owner[self.key]
+        _, value, owner, key = self
+        try:  # This runs hundreds of times for each batch, where `suppress` would be slow.
+            if type(owner) is types.CellType:
+                return owner.cell_contents
+            if type(owner) is types.FrameType:
+                return owner.f_locals[key]
+            if type(owner) is Variable:
+                return owner.read()[key]
+            return value if owner is None else owner[key]
+        except (LookupError, TypeError, ValueError):
+            return None
 
     def assign(self, value: object) -> None:
         """Rebinds the place."""

@@ -7,9 +7,11 @@
 #include "apps/teson/commands.h"
 #include "apps/teson/number_range.h"
 #include "teson/base/contains.h"
+#include "teson/base/file_exists.h"
 #include "teson/base/url.h"
 #include "teson/controller/resolve/hub.h"
 #include "teson/weights/model_source.h"
+#include "teson/weights/tensor_files.h"
 #include "teson/weights/transformers_model.h"
 
 namespace teson::apps {
@@ -29,8 +31,11 @@ struct GenerateArguments {
 
 Result<std::filesystem::path> download_model(const std::string& name) {
   TESON_TRY(const auto folder, cluster::download({.name = name}, {}));
+  const bool has_index = file_exists(folder / weights::index_file);
+  if (!has_index && file_exists(folder / weights::tensors_file)) return folder;
   TESON_TRY(const auto source, weights::ModelSource::open_without_weights(folder));
-  if (!source->shape()) {
+  // This takes seconds, and only saves a useless download: loading checks the model too.
+  if (!source->shape() && !has_index) {
     job::Config config;
     config.train.init_from = name;
     config.batch.sequence_length = 1;

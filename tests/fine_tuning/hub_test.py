@@ -202,3 +202,19 @@ def test_what_cannot_be_downloaded_is_explained(case):
     harness.wait_until(lambda: hub.asked, 60, run.text)
     run.process.send_signal(signal.SIGINT)
     assert run.wait().status == 130, run.text()
+
+
+def test_generate_downloads_weights_once_and_only_those_that_it_can_use(case):
+    need("transformers")
+    hub, env = start_hub(case)
+    usable = hub.files["config.json"]
+    hub.files["config.json"] = json.dumps({"model_type": "bert"}).encode()
+    says(teson(case, "generate", "acme/tiny", env=env, status=2).stderr, "encoder-only")
+    assert not any("safetensors" in name for name in hub.asked), hub.asked
+
+    hub.main, hub.files["config.json"] = SECOND, usable
+    expected = teson(case, "generate", "model").stdout
+    assert teson(case, "generate", "acme/tiny", env=env).stdout == expected
+    hub.asked.clear()
+    assert teson(case, "generate", "acme/tiny", env=env).stdout == expected
+    assert not any("safetensors" in name for name in hub.asked), hub.asked

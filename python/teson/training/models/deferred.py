@@ -265,8 +265,10 @@ def build_deferred(build: Callable[[], torch.nn.Module]) -> tuple[torch.nn.Modul
     initial = InitialValues()
     with _deferring(initial):
         module = build()
-    gc.collect()
     waiting = {id(p.untyped_storage()) for p in module.parameters() if _is_large(p)}
+    # Garbage need not be settled, but a collection takes a third of a second.
+    if not waiting.issuperset(map(id, initial._histories.keys())):
+        gc.collect()
     for storage in list(initial._histories.keys()):
         if id(storage) not in waiting:
             initial._settle(storage)

@@ -1,5 +1,7 @@
 #include <charconv>
 #include <csignal>
+#include <cstdio>
+#include <cstdlib>
 #include <string_view>
 
 #include <sys/prctl.h>
@@ -50,6 +52,15 @@ teson::Result<std::unique_ptr<teson::train::Engine>> make_engine(const teson::jo
   return teson::engine::llama_engine(teson::apps::with_training_context(config), vocabulary);
 }
 
+// libtorch's destructors take 0.2 s, for which the caller of a short command would wait.
+int exit_at_once(int status) {
+#ifndef __SANITIZE_ADDRESS__  // It looks for leaks at exit.
+  std::fflush(nullptr);
+  std::_Exit(status);
+#endif
+  return status;
+}
+
 }  // namespace
 
 int main(int argc, char** argv) {
@@ -60,11 +71,13 @@ int main(int argc, char** argv) {
   const auto arguments = std::vector<std::string>(argv + std::min(argc, 2), argv + argc);
   if (verb == "rank") return teson::worker::run_rank(make_engine);
   if (verb == "check-exported" && (argc == 4 || argc == 5))
-    return teson::apps::run_check_exported(argv[2], argv[3], argc == 5 ? argv[4] : "");
-  if (verb == "generate") return teson::apps::run_generate(arguments);
+    return exit_at_once(
+        teson::apps::run_check_exported(argv[2], argv[3], argc == 5 ? argv[4] : ""));
+  if (verb == "generate") return exit_at_once(teson::apps::run_generate(arguments));
   if (verb == "graph") return teson::apps::run_graph(arguments);
   if (verb == "dry-run" && (argc == 3 || argc == 4))
-    return teson::apps::exit_status(teson::apps::print_dry_run(argv[2], argc == 4 ? argv[3] : ""));
+    return exit_at_once(
+        teson::apps::exit_status(teson::apps::print_dry_run(argv[2], argc == 4 ? argv[3] : "")));
   if (verb == "operators") return teson::apps::exit_status(teson::apps::print_operators());
   if (verb == "check-gradients") return teson::apps::run_gradient_checks();
   if (verb == "check-collectives") return teson::apps::run_collective_checks(arguments);

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import pathlib
+import os
 import resource
 import signal
 from collections.abc import Iterator
@@ -33,7 +33,12 @@ def _exceeded(limit: str) -> InputError:
 
 
 def _address_space() -> int:
-    return int(pathlib.Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
+    # A file object would take longer to open than most conversations take to render.
+    file = os.open("/proc/self/statm", os.O_RDONLY)
+    try:
+        return int(os.read(file, 64).split()[0]) * resource.getpagesize()
+    finally:
+        os.close(file)
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ from .documents import DocumentReader
 
 _HEADER = struct.Struct("<cI")
 # Imports and tracing make millions of objects that stay, which the default would scan many times.
-_YOUNG_OBJECTS_MAX = 200_000
+_YOUNG_OBJECTS_MAX = 1_000_000
 
 
 class Server:

@@ -17,11 +17,11 @@ def test_gathered_weights_change_no_bit_and_are_freed(case):
     command = [SCRIPTS / "plain_weights_checks.py"]
     expected = re.findall("GRADIENTS .*", plain(case, command))
     text = launch(case, "run", command, sets=SMALL_WINDOWS, options=["--shards=2"]).text()
-    assert re.findall("GRADIENTS .*", text) == expected and len(expected) == 17
+    assert re.findall("GRADIENTS .*", text) == expected and len(expected) == 19
     costs = re.findall(r"COST (\w+) (\d+) (\d+)", text)
     operators = {name: int(count) for name, count, _ in costs}
     assert operators["ordinary"] == operators["checkpointed"] == operators["uncached"] == 0
-    assert operators["patched"] > 0
+    assert operators["distilled"] == 0 < operators["patched"]
     # The other worker owns 16 matrices.
     assert 0 < max(int(alive) for _, _, alive in costs) <= 8, costs
 

@@ -76,6 +76,13 @@ def taught(model, x):
     return model[:2](x) - target.clone()
 
 
+def distilled(model, x):
+    """The teacher's kernel for a strided input depends on whether its weight is trained."""
+    with torch.no_grad():
+        target = model[0].trained(x.transpose(0, 1)).transpose(0, 1) + model[2:](x)
+    return model[:2](x) - target
+
+
 def modified(model, x):
     hidden = x + 1
     output = model[0].trained(hidden)
@@ -112,6 +119,8 @@ CASES = {
     "hooked": hooked,
     "penalized": penalized,
     "taught": taught,
+    "distilled": distilled,
+    "distilled_uncached": within(uncached, distilled),
     "modified": modified,
     "offloaded": within(torch.autograd.graph.save_on_cpu, ordinary),
     "mapped": lambda model, x: torch.vmap(model[0])(x),

@@ -254,9 +254,10 @@ class ParameterSharding:
             self._prefetcher.begin_item(kind, self._model_elements)
             if gradients:
                 gradients.begin_wave(item, self._prefetcher)
-                if self._model_elements <= self._prefetcher.window:  # One window holds it anyway.
-                    self._prefetcher.retain(torch.float32.itemsize * self._prefetcher.window)
-            layers = plain_weights(self._prefetcher) if gradients else nullcontext()
+            if self._model_elements <= self._prefetcher.window:  # One window holds it anyway.
+                self._prefetcher.retain(torch.float32.itemsize * self._prefetcher.window)
+            # The code of `job.once` may export the model.
+            layers = nullcontext() if kind == RoundKind.once else plain_weights(self._prefetcher)
             with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
                 with self.group.running(wave), layers:
                     result = compute(item) if self.group.rank < item.ranks else b""

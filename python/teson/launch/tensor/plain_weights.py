@@ -1,4 +1,4 @@
-"""Lets the linear layers and RMS norms of a training pass compute on plain gathered tensors.
+"""Lets the linear layers and RMS norms of an item compute on plain gathered tensors.
 
 Each operator on a ShardedTensor passes through Python, and a linear layer has up to ten operators.
 Here the layer gathers its weights first, and then runs the same kernels, so results stay bitwise
@@ -42,7 +42,7 @@ _running: _Pass | None = None
 
 @contextmanager
 def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
-    """Patches `Linear.forward` and `ShardedTensor.__mul__` during an item that computes gradients.
+    """Patches `Linear.forward` and `ShardedTensor.__mul__` during an item.
 
     Outside items, TorchScript and the exporters find `Linear` as torch has defined it. If the
     script installs its own `Linear.forward`, before or during the item, that function stays."""
@@ -79,10 +79,9 @@ def _scale(weight: ShardedTensor, other: Any) -> Tensor:
 
 
 def _is_ordinary_call(input: object) -> bool:
-    """Whether autograd records this call, and nothing else observes its operators."""
+    """Whether nothing but autograd observes the operators of this call."""
     return (
         type(input) is Tensor
-        and torch.is_grad_enabled()
         and not torch.is_inference_mode_enabled()
         and functional.linear is torch._C._nn.linear
         and not torch.overrides.has_torch_function_unary(input)
@@ -151,13 +150,14 @@ class _Pass:
 
     def linear(self, input: Tensor, weight: Any, bias: Any) -> Tensor:
         part = _part_for(weight)
-        hooks = active_hooks()
+        is_recorded = torch.is_grad_enabled()
+        hooks = is_recorded and active_hooks()
         if part is None or (hooks and not self._add_to_region(hooks[1], weight)):
             return functional.linear(input, weight, bias)
         if bias is not None and (bias_part := _part_for(bias)):
             bias = self.gather(bias, bias_part)
         values = self.gather(weight, part)
-        if hooks or self._prefetcher.is_retained(part):
+        if hooks or not is_recorded or self._prefetcher.is_retained(part):
             return functional.linear(input, values, bias)
         if values.is_cuda:
             self._prefetcher.release_if_large(weight.backing)
@@ -176,7 +176,12 @@ class _Pass:
     def gather(self, weight: ShardedTensor, part: StorageRef) -> Tensor:
         data = _read(self._prefetcher.read, part)
         values = weight.within_cast(data, part.cast[1]) if part.cast else weight.within(data)
-        return _attach(weight, [values]) if weight.requires_grad else values
+        if not weight.requires_grad:
+            return values
+        if torch.is_grad_enabled():
+            return _attach(weight, [values])
+        # `matmul` chooses its kernel by this flag, which a cast would not have.
+        return values if part.cast else values.detach().requires_grad_()
 
 
 def _read(read: Callable[[StorageRef], Tensor], part: StorageRef) -> Tensor:

@@ -102,6 +102,13 @@ def map_tensors(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
 
 
 def tensors_in(value: Any) -> list[torch.Tensor]:
-    found: list[torch.Tensor] = []
-    map_tensors(found.append, value)
+    """Returns the tensors in an operator's arguments or results, in order."""
+    if isinstance(value, torch.Tensor):
+        return [value]
+    found = []
+    for each in value.values() if isinstance(value, dict) else value or ():
+        if isinstance(each, torch.Tensor):
+            found.append(each)
+        elif isinstance(each, (list, tuple, dict)) and each:
+            found += tensors_in(each)
     return found

@@ -19,7 +19,7 @@ import itertools
 import re
 import types
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch._ops import OpOverload
@@ -245,14 +245,28 @@ def _sharded(tensors: list[torch.Tensor]) -> list[ShardedTensor]:
     return [each for each in tensors if isinstance(each, ShardedTensor)]
 
 
+class _Schema(NamedTuple):
+    """What an operator declares. torch's own schema is slow to read."""
+
+    written: dict[int, str]  # the names of the arguments that the operator writes, by position
+    results: int
+    is_random: bool
+
+
 @functools.cache
-def _written_arguments(func: OpOverload) -> list[tuple[int, str]]:
+def _schema_of(func: OpOverload) -> _Schema:
     arguments = enumerate(func._schema.arguments)
-    return [(i, each.name) for i, each in arguments if each.alias_info and each.alias_info.is_write]
+    return _Schema(
+        written={
+            i: each.name for i, each in arguments if each.alias_info and each.alias_info.is_write
+        },
+        results=len(func._schema.returns),
+        is_random=torch.Tag.nondeterministic_seeded in func.tags,
+    )
 
 
 def _written(func: OpOverload, args: Any, kwargs: Any) -> list[torch.Tensor]:
-    places = _written_arguments(func)
+    places = _schema_of(func).written.items()
     return tensors_in([args[i] if i < len(args) else kwargs.get(name) for i, name in places])
 
 
@@ -271,7 +285,7 @@ def _rule_for(func: OpOverload) -> Callable[[Any, Any, Any], Any]:
         return _for_each
     if func is _aten._to_copy.default:
         return _to_copy
-    return _compute if _written_arguments(func) else _read
+    return _compute if _schema_of(func).written else _read
 
 
 def _read(func: OpOverload, args: Any, kwargs: Any) -> Any:
@@ -333,12 +347,18 @@ def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
     def chosen(indices: list[int]) -> list[Any]:
         return [[x[index] for index in indices] if i in lists else x for i, x in enumerate(args)]
 
+    schema = _schema_of(func)
     is_norm = func is _aten._foreach_norm.Scalar
-    batches = _by_owner(func, args, lists) if is_norm or not func._schema.returns else []
+    if is_norm and len(sharded := _sharded(args[0])) < count:  # as in clipping with experts
+        plain = [each for each in args[0] if not isinstance(each, ShardedTensor)]
+        of_plain = iter(func(plain, *args[1:], **kwargs))
+        of_sharded = iter(_for_each(func, (sharded, *args[1:]), kwargs))
+        return [next(of_sharded if isinstance(x, ShardedTensor) else of_plain) for x in args[0]]
+    batches = _by_owner(func, args, lists) if is_norm or not schema.results else []
     if is_norm and batches:
         return _norms(func, args, kwargs, batches)
     results: list[torch.Tensor] = []
-    written = lists & {index for index, _ in _written_arguments(func)}
+    written = lists & schema.written.keys()
     rest = [None if index in lists else each for index, each in enumerate(args)]
     # If no other argument needs a transfer, each owner updates alone. All workers bump versions.
     is_separable = batches and not (
@@ -354,14 +374,14 @@ def _for_each(func: OpOverload, args: Any, kwargs: Any) -> Any:
         some = chosen(indices)
         is_sharded = batches or _sharded(tensors_in((some, kwargs)))
         results += tensors_in(_compute(func, some, kwargs) if is_sharded else func(*some, **kwargs))
-    return results if func._schema.returns else None
+    return results if schema.results else None
 
 
 def _by_owner(func: OpOverload, args: Any, lists: set[int]) -> list[list[int]]:
     """Groups a foreach operator's list indices by owner, or returns [] if owners must communicate.
 
     `lists` has the positions of the list arguments in `args`."""
-    must_be_sharded = {0, *(index for index, _ in _written_arguments(func))}
+    must_be_sharded = {0, *_schema_of(func).written}
     owners = list(map(owner_of, args[0]))
     if None in owners or not args[0][0].backing.group.in_lockstep:
         return []
@@ -415,7 +435,7 @@ def _compute(func: OpOverload, args: Any, kwargs: Any) -> Any:
     if group.in_wave:
         return _compute_in_item(func, args, kwargs, sharded, targets)
     owners = {each.backing.owners[0] for each in targets or sharded}
-    is_random = torch.Tag.nondeterministic_seeded in func.tags
+    _, results, is_random = _schema_of(func)
     if any(len(each.backing.owners) > 1 for each in sharded):
         result = _compute_sliced(func, args, kwargs, tensors, written)
     elif is_random and len(tensors) == len(targets) == 1:
@@ -436,9 +456,9 @@ def _compute(func: OpOverload, args: Any, kwargs: Any) -> Any:
             each.copy_(copy.within(data))
     elif len(owners) > 1 or is_random or len(targets) < len(written):
         result = _run(func, args, kwargs, sharded, _bytes_of(sharded))
-    elif written and len(func._schema.returns) <= 1:
+    elif written and results <= 1:
         _run_on(owners.pop(), func, args, kwargs, sharded)
-        result = written[0] if func._schema.returns else None
+        result = written[0] if results else None
     elif (
         not written
         and group.in_lockstep
@@ -461,7 +481,7 @@ def _side_results(func: OpOverload, written: list[torch.Tensor]) -> list[torch.T
     Examples are a GradScaler's flag and an 8-bit optimizer's scales. The owner sends these results,
     so that the other workers need not gather the operands."""
     targets = _sharded(written)
-    if not targets or func._schema.returns or not targets[0].backing.group.in_lockstep:
+    if not targets or _schema_of(func).results or not targets[0].backing.group.in_lockstep:
         return []
     others = [each for each in written if not isinstance(each, ShardedTensor)]
     size = sum(each.nbytes for each in targets)
@@ -489,7 +509,7 @@ def _compute_sliced(
         return tensor.shape == first.shape and tensor.is_contiguous()
 
     like = None if written or not storage.group.in_lockstep else result_like(func, args, kwargs)
-    if like is not None and like.ndim == 0 and torch.Tag.nondeterministic_seeded not in func.tags:
+    if like is not None and like.ndim == 0 and not _schema_of(func).is_random:
         owner = storage.owners[0]
         return _result_on(owner, like, kwargs, first, _run_on(owner, func, args, kwargs, sharded))
     if not (
@@ -518,14 +538,16 @@ def _compute_sliced(
         own_args, own_kwargs = map_tensors(own, (args, kwargs))
         values = func(*own_args, **own_kwargs)
     if like is None:
-        return written[0] if func._schema.returns else None
+        return written[0] if _schema_of(func).results else None
     return _result_on(storage.owner, like, kwargs, first, values)
 
 
 def _result_on(
     owner: Owner, like: torch.Tensor, options: Any, operand: ShardedTensor, values: Any
 ) -> ShardedTensor:
-    device = torch.empty(0, device=options.get("device") or operand.device).device
+    device = operand.backing.device
+    if options.get("device"):  # It may lack an index.
+        device = torch.empty(0, device=options["device"]).device
     values = values[0] if isinstance(values, list) else values
     return ShardedTensor.of(operand.backing.group, owner, like, device, values)
 

@@ -111,7 +111,7 @@ class Census:
         return found
 
     def _settle(self) -> None:
-        """Moves holders that have stopped changing to the idle tier, as modules after `train()`."""
+        """Moves holders that have stopped changing to the idle tier."""
         objects = (each for each in self._awake.values() if each.has_attributes and each.container)
         quiet = [each for each in objects if 0 < each.changed_at <= self._settled_at]
         self._settled_at = self.time

@@ -297,6 +297,7 @@ class Attributes(Table):
 
         if not self._slots:
             self.container = self._variables
+        self._has_mode = issubclass(type(value), Module) and "training" in self._variables
 
     def read(self) -> Entries:
         entries = dict(self._variables)
@@ -307,6 +308,8 @@ class Attributes(Table):
 
     def has_changed(self, is_thorough: bool) -> bool:
         present = self.read() if self._slots else self._variables
+        if self._has_mode:  # The mode is not watched, and `eval()` changes that of every module.
+            self.recorded["training"] = present.get("training")
         return not are_identical(present.values(), self.recorded.values())
 
     def differences(self) -> Entries:

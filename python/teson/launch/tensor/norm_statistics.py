@@ -7,6 +7,7 @@ merged with a few calls for all layers.
 from __future__ import annotations
 
 import math
+import operator
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -17,6 +18,7 @@ from torch import Tensor
 from torch.nn.modules.instancenorm import _InstanceNorm
 
 KEYS = "running_mean", "running_var", "num_batches_tracked"
+_DEVICE = operator.attrgetter("device")
 
 
 class NormStatistics:
@@ -74,9 +76,13 @@ class NormStatistics:
         if not by_item:
             return
         old = self._unpack(self.pack())
+        befores = tracked = _numbers(old[2::3])
         for result in by_item:
             is_stored = isinstance(result, dict)  # Stored results have the changed layers by index.
-            self._add(old, self._from_layers(result, old) if is_stored else self._unpack(result))
+            new = self._from_layers(result, old) if is_stored else self._unpack(result)
+            tracked = self._add(old, new, befores, tracked)
+        counts = self.buffers()[2::3]
+        torch._foreach_add_(counts, [now - before for now, before in zip(tracked, befores)])
 
     def _from_layers(self, layers: dict[int, dict[str, Tensor]], old: list[Tensor]) -> list[Tensor]:
         new = old.copy()
@@ -84,34 +90,51 @@ class NormStatistics:
             new[3 * index : 3 * index + 3] = [values[key] for key in KEYS]
         return new
 
-    def _add(self, old: list[Tensor], new: list[Tensor]) -> None:
-        """Applies the update from `old` to `new` on top of the earlier items' updates."""
+    def _add(
+        self, old: list[Tensor], new: list[Tensor], befores: list[int], tracked: list[int]
+    ) -> list[int]:
+        """Applies the update from `old` to `new` on top of the earlier items' updates.
+
+        The layers' counts are `befores` in `old`, and `tracked` after the earlier items. Returns
+        the counts after this item."""
         buffers = self.buffers()
-        counts = [_numbers(each[2::3]) for each in (old, new, buffers)]
-        moments = [index for index in range(len(old)) if index % 3 != 2]
-        moves = torch._foreach_sub([new[i] for i in moments], [old[i] for i in moments])
-        distances = _numbers(torch._foreach_norm(moves, math.inf))
+        afters = _numbers(new[2::3])
+        # A subclass may update its statistics without counting.
+        idle = [number for number, count in enumerate(afters) if count == befores[number]]
+        unchanged = _unchanged_layers(idle, old, new)
         decays = {}
-        for number, (norm, before, after, tracked) in enumerate(zip(self._norms, *counts)):
-            passes = after - before  # A subclass may update its statistics without counting.
-            own = 3 * number, 3 * number + 1
-            has_moved = any(distances[2 * number : 2 * number + 2])  # An infinity gives a NaN here.
-            if not (passes or (has_moved and not all(torch.equal(old[i], new[i]) for i in own))):
+        counts = tracked.copy()
+        for number, (norm, before, after) in enumerate(zip(self._norms, befores, afters)):
+            if number in unchanged:
                 continue
-            for index in own:
+            passes = after - before
+            for index in (3 * number, 3 * number + 1):
                 if norm.momentum is None:
+                    total = buffers[index] * tracked[number]
                     added = new[index] * after - old[index] * before
-                    buffers[index].copy_((buffers[index] * tracked + added) / (tracked + passes))
+                    buffers[index].copy_((total + added) / (tracked[number] + passes))
                 else:
                     decays[index] = (1 - norm.momentum) ** max(passes, 1)
+            if not isinstance(norm, _InstanceNorm):
+                counts[number] += passes
         if decays:
             targets, olds, news = ([each[i] for i in decays] for each in (buffers, old, new))
             torch._foreach_sub_(targets, olds)
             torch._foreach_mul_(targets, list(decays.values()))
             torch._foreach_add_(targets, news)
-        counted = [not isinstance(each, _InstanceNorm) for each in self._norms]
-        additions = [(after - before) * keeps for before, after, keeps in zip(*counts[:2], counted)]
-        torch._foreach_add_(buffers[2::3], additions)
+        return counts
+
+
+def _unchanged_layers(layers: list[int], old: list[Tensor], new: list[Tensor]) -> set[int]:
+    """Returns those of the `layers` whose mean and variance are equal in `old` and `new`."""
+    if not layers:
+        return set()
+    moments = [3 * number + offset for number in layers for offset in (0, 1)]
+    moves = torch._foreach_sub([new[i] for i in moments], [old[i] for i in moments])
+    distances = _numbers(torch._foreach_norm(moves, math.inf))
+    # An infinity that has not moved gives a NaN as its distance.
+    moved = (i for i, far in zip(moments, distances) if far and not torch.equal(old[i], new[i]))
+    return set(layers) - {index // 3 for index in moved}
 
 
 def _count_pass(norm: Any, *_: object) -> None:
@@ -121,7 +144,9 @@ def _count_pass(norm: Any, *_: object) -> None:
 def _numbers(scalars: Iterable[Tensor]) -> list[Any]:
     """Reads tensors with one synchronization, if they are on one device."""
     tensors = list(scalars)
-    return torch.stack([each.to(tensors[0].device) for each in tensors]).tolist()
+    if len(set(map(_DEVICE, tensors))) > 1:
+        tensors = [each.to(tensors[0].device) for each in tensors]
+    return torch.stack(tensors).tolist()
 
 
 def _has_statistics(norm: torch.nn.Module) -> bool:

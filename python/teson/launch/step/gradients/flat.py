@@ -76,7 +76,7 @@ def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
     return math.hypot(*map(exact_norm, gradients))
 
 
-def _norms_of_pieces(vectors: list[torch.Tensor]) -> Sequence[torch.Tensor]:
+def _norms_of_pieces(vectors: Iterable[torch.Tensor]) -> Sequence[torch.Tensor]:
     pieces: list[torch.Tensor] = []
     for each in vectors:
         if each.numel() > _NORM_ELEMENTS:
@@ -163,8 +163,9 @@ class FlatGradients:
     def _exchange(self, gradients: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
         """Sets each parameter's `.grad`, and returns the earlier ones."""
         before = list(map(_GRADIENT, self._parameters))
-        for parameter, gradient in zip(self._parameters, gradients):
-            parameter.grad = gradient
+        for parameter, old, new in zip(self._parameters, before, gradients):
+            if new is not old:
+                parameter.grad = new
         return before
 
     def _view(self, flat: torch.Tensor, index: int) -> torch.Tensor:
@@ -363,18 +364,23 @@ class FlatGradients:
 
         The list is sorted and has no zeros, and so does not depend on the number of shards."""
         found: list[torch.Tensor] = []
-        pieces: list[torch.Tensor] = []
-        experts = expert_weights()
-        sizes = self._padded_sizes
+        sizes: list[int] = []
+        is_taken: list[bool] = []
+        experts = set(map(id, expert_weights()))
         assert total.dtype == torch.float32 and len(total) >= self._offsets[-1]
-        for index, own in enumerate(vectors_at(total.data_ptr(), sizes, total.device)):
-            parameter = self._parameters[index]
-            if experts and parameter in experts:
-                pieces += self._view(total, index).flatten(1) if sizes[index] else ()
-            elif isinstance(owner_of(parameter), tuple):  # Its pieces straddle its slices.
+        for index, (parameter, padded) in enumerate(zip(self._parameters, self._padded_sizes)):
+            if padded and id(parameter) in experts:
+                count = self._shapes[index][0]
+                sizes += [*[self._sizes[index] // count] * count, padded - self._sizes[index]]
+                is_taken += [*[True] * count, False]
+                continue
+            # The pieces of a sliced matrix straddle its slices.
+            is_sliced = type(owner_of(parameter)) is tuple and id(parameter) not in experts
+            if is_sliced:
                 found += _norms_of_pieces(_on_first_owner(self._summed(total, index, None)))
-            elif sizes[index]:
-                pieces.append(own)
-        found += _norms_of_pieces(pieces)
+            sizes.append(padded)
+            is_taken.append(padded > 0 and not is_sliced)
+        vectors = vectors_at(total.data_ptr(), tuple(sizes), total.device)
+        found += _norms_of_pieces(itertools.compress(vectors, is_taken))
         norms = torch.stack(found).tolist() if found else []
         return sorted(filter(None, self._of_all_shards([each * each for each in norms])), key=repr)

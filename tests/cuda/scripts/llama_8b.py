@@ -25,8 +25,8 @@ class Peaks(hf.TrainerCallback):
         counts = stand_ins.counts()
         seconds, self.began = time.process_time() - self.began, time.process_time()
         print(f"COUNTS launches={counts[0]} syncs={counts[1]} host_s={seconds:.3f}", end=" ")
-        print(*(f"{name}={count}" for name, count in stand_ins.tally.items()))
-        stand_ins.tally.clear()
+        print(*(f"{name}={count}" for name, count in stand_ins.tally().items()))
+        stand_ins.tally().clear()
         counts[:] = [0] * len(counts)
 
     def on_train_begin(self, *_, **__):

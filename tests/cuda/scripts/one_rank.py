@@ -2,7 +2,8 @@
 
 Its peers are imagined to do what it does. Tesón's native side is left out, and with it the NCCL
 calls, the sums' kernels and all buffers but one gradient. FSDP2 and DDP have a fake process group.
-Among the script's arguments, context=N and budget=BYTES stand for Tesón's options.
+Among the script's arguments, context=N and budget=BYTES stand for Tesón's options. With
+`head`, this rank owns the LM head instead of the embedding.
 """
 
 import json
@@ -53,7 +54,7 @@ def as_teson():
                 # Only the first owner gathers a sliced gradient for its norm.
                 if self.in_wave or len(self.storages[part.number].owners) == 1
             }
-            stand_ins.tally["negotiations"] += 1
+            stand_ins.tally()["negotiations"] += 1
             return super()._exchange_requests(request, schedule)
 
         def teson_script_all_gather(self, own):
@@ -65,11 +66,11 @@ def as_teson():
         def teson_script_transfer(self, transfers, _):
             for each in transfers:
                 if each.kind == 2:
-                    stand_ins.tally["gathered_bytes"] += 4 * each.elements
+                    stand_ins.tally()["gathered_bytes"] += 4 * each.elements
                 elif each.kind == 3:
-                    stand_ins.tally["reduced_elements"] += each.elements
+                    stand_ins.tally()["reduced_elements"] += each.elements
                 elif each.peer >= 8:
-                    stand_ins.tally["other_bytes_between_nodes"] += 4 * each.elements
+                    stand_ins.tally()["other_bytes_between_nodes"] += 4 * each.elements
 
         def teson_script_wait_for_transfers(self, only_device_waits):
             stand_ins.counts()[1] += not only_device_waits
@@ -99,6 +100,12 @@ def as_teson():
             self.sharding.barrier()
             return values
 
+    def place_backwards(self, parameters, *others, place=sharding.ParameterSharding.place):
+        place(self, dict(reversed(parameters.items())), *others)
+
+    if "head" in sys.argv:
+        sharding.ParameterSharding.place = place_backwards
+
     group, workers = Group(None, 0, ranks, lambda: None), Workers()
     group._native, workers.shards, workers.lanes = group, ranks, ranks
     workers.sharding = sharding.ParameterSharding(group, None, 1)
@@ -121,11 +128,11 @@ def as_torch():
     gather, reduce = torch.distributed.all_gather_single, torch.distributed.reduce_scatter_single
 
     def all_gather(output, *others, **keywords):
-        stand_ins.tally["gathered_bytes"] += output.nbytes
+        stand_ins.tally()["gathered_bytes"] += output.nbytes
         return gather(output, *others, **keywords)
 
     def reduce_scatter(output, *others, **keywords):
-        stand_ins.tally["reduced_elements"] += ranks * output.numel()
+        stand_ins.tally()["reduced_elements"] += ranks * output.numel()
         return reduce(output, *others, **keywords)
 
     ddp = torch.nn.parallel.DistributedDataParallel

@@ -22,7 +22,13 @@ def bitsandbytes():
     torch.library.register_kernel("bitsandbytes::optimizer_update_8bit_blockwise", "cuda", update)
 
 
-tally = collections.Counter()  # what one_rank.py has counted in this step
+# The name hides it from the census, which would undo a microbatch's counts.
+_teson_tally = collections.Counter()
+
+
+def tally():
+    """Returns what one_rank.py has counted in this step."""
+    return _teson_tally
 
 
 def atomics(gradient):

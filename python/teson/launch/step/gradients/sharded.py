@@ -17,6 +17,7 @@ from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.state.values import TensorNames
 from teson.launch.tensor.elements import is_ordinary
+from teson.launch.tensor.gradient_use import GRAD
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.pieces import Cut, PieceGradient, padded
 from teson.launch.tensor.prefetch import WeightPrefetcher
@@ -156,14 +157,17 @@ class ShardedGradients(FlatGradients):
         self._own[index] = gradient
 
     def _accumulated(self, index: int, parameter: ShardedTensor) -> None:
-        if parameter.grad is None:
+        gradient = GRAD.__get__(parameter)
+        if gradient is None:
             return
-        self._add(index, parameter.grad)
-        parameter.grad = SentGradient.of(index, geometry_of(parameter), parameter.backing.device)
-        self._prefetcher.drop_if_large(parameter.backing)  # The lane may need its memory.
-        # Gradients usually go with the next request for weights, unless too many are waiting.
+        # Gradients usually go with the next request for weights, unless too many are waiting. The
+        # new gradient waits in any case, since autograd still uses it, and a sum would need a copy.
         if self._new_elements > 2 * self._window:
             self._group.request(())
+        self._add(index, gradient)
+        sent = SentGradient.of(index, geometry_of(parameter), parameter.backing.device)
+        GRAD.__set__(parameter, sent)
+        self._prefetcher.drop_if_large(parameter.backing)  # The lane may need its memory.
 
     def offer(self) -> list[tuple[int, int]]:
         """Returns the gradients that have become ready here since the last negotiation."""

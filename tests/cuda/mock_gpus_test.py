@@ -16,7 +16,7 @@ from harness import SOURCE, TESON
 from interpreter import BUILD, PACKAGE
 from launching import sha_of
 from namespaces import Cluster
-from on_mock_gpus import LOOP, PYTHON, SCRIPTS, SHARDS, WAITING, environment, launch
+from on_mock_gpus import LOOP, PYTHON, SCRIPTS, SHARDS, WAITING, environment, launch, plain_output
 from operating import doctor
 
 pytestmark = pytest.mark.soak
@@ -29,8 +29,7 @@ def logs(run):
 
 
 def plain_result(command):
-    env = os.environ | environment(gpus=1) | launching.ENVIRONMENT | {"PYTHONPATH": str(PACKAGE)}
-    return subprocess.check_output([PYTHON, *command], env=env, text=True).splitlines()[0]
+    return plain_output(command).splitlines()[0]
 
 
 def one_hash_across_a_kill_and_a_resume(case, command):
@@ -124,6 +123,19 @@ def test_grpo(case):
     one_hash_across_a_kill_and_a_resume(case, [SCRIPTS / "trainers.py", "grpo"])
 
 
+def test_generation_gathers_each_weight_once_unless_the_gpu_is_nearly_full(case):
+    command, controls = [SCRIPTS / "generation.py"], {"mib": 512}
+    run = launch(case, "run", command, ["cluster.prefetch_mb=0.01"], controls, options=SHARDS)
+    expected = re.findall("TOKENS .*", plain_output(command, **controls))
+    assert re.findall("TOKENS .*", run.text()) == expected and len(expected) == 4
+    model = int(re.search(r"MODEL (\d+)", run.text())[1])
+    # A worker lacks half of the model, and each of the 12 tokens reads all of it.
+    roomy, full = (
+        sum(map(int, re.findall(rf"GATHERED {x} (\d+)", run.text()))) for x in (0.0, 0.8)
+    )
+    assert roomy == model and full > 11 * model, run.text()
+
+
 def test_llama_8b_keeps_its_peak_down_to_the_last_replica(case):
     # A checkpoint or a replacement would copy the state to real memory.
     sets = ["checkpoint.interval=off", "cluster.audit_cost=0.5"]
@@ -158,7 +170,11 @@ def test_llama_8b_on_shards_beside_fsdp2(case):
     for shards, ratio in ((8, 1.0), (64, 0.8)):
         own, peer = count("teson", shards), count("torch", shards)
         assert own["peak"] <= ratio * peer["peak"]
-        assert count("torch", shards, "chunked")["peak"] <= peer["peak"]
+        chunked = count("torch", shards, "chunked")["peak"]
+        assert chunked <= peer["peak"]
+        # On few shards, the whole gradient buffer exists while FSDP2's gradients still arrive.
+        worst = max(own["peak"], count("teson", shards, "head")["peak"])
+        assert worst <= (1.0 if shards == 64 else 1.08) * chunked
         assert own["launches"] <= 1.2 * peer["launches"] and own["syncs"] <= 12
         assert own["gathered_bytes"] <= 1.15 * peer["gathered_bytes"]
         assert own["reduced_elements"] == peer["reduced_elements"]

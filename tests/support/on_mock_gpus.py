@@ -1,8 +1,12 @@
 """Runs jobs on torch's CUDA build and mock H100s (docs/guides/gpu.md)."""
 
+import os
+import subprocess
+
 import launching
 import pytest
 from harness import SOURCE
+from interpreter import PACKAGE
 
 FOLDER, SCRIPTS = SOURCE / "build/cuda", SOURCE / "tests/cuda/scripts"
 PYTHON, LOOP = FOLDER / "venv/bin/python", SCRIPTS / "loop.py"
@@ -28,3 +32,10 @@ def launch(case, name, command, sets=(), controls=None, status=0, env=None, **ar
     run = launching.start(case, name, command, sets=sets, env=env, **arguments).wait(600)
     assert run.status == status and "corruption" not in run.text(), run.text()[-4000:]
     return run
+
+
+def plain_output(command, cwd=None, **controls):
+    """Runs a script under plain Python, on one mock GPU."""
+    env = os.environ | environment(gpus=1, **controls) | launching.ENVIRONMENT
+    env["PYTHONPATH"] = str(PACKAGE)
+    return subprocess.check_output([PYTHON, *command], env=env, cwd=cwd, text=True)

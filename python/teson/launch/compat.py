@@ -196,6 +196,7 @@ PRETRAINED = Dependency(
     "transformers",
     "5.3 to 5.27",
     {
+        "transformers.generation.utils:GenerationMixin": "generate=",
         "transformers.modeling_utils": "caching_allocator_warmup=",
         "transformers.modeling_utils:PreTrainedModel": "from_pretrained= " + _SAVING,
         "transformers.processing_utils:ProcessorMixin": _SAVING,
@@ -420,3 +421,7 @@ DURATIONS = frozenset(["model_preparation_time"])
 FREE_SETTINGS = """max_steps num_train_epochs num_epochs logging_steps eval_steps save_steps
 save_total_limit output_dir run_name disable_tqdm use_cpu tf32 local_rank dataset_num_proc
 dataloader_num_workers dataloader_pin_memory dataloader_prefetch_factor""".split()
+
+# A subclass of DataLoader that overrides none of these loads its batches as DataLoader does.
+LOADING = """__iter__ __getattribute__ _get_iterator _index_sampler _auto_collation load_state_dict
+dataset sampler batch_sampler collate_fn""".split()

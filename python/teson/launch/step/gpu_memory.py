@@ -20,10 +20,11 @@ from .rounds import LaneBuffer, Workers
 
 _TOTALS_ELEMENTS = 16  # The step's totals follow the gradient in a buffer (train::GradientBuffer).
 _MAP_NORESERVE = 0x4000
-# The next three constants are fractions of a GPU's memory.
+# The next four constants are fractions of a GPU's memory.
 LARGE_GRADIENT_SHARE = 1 / 8
 USABLE_SHARE = 0.9  # The rest is for fragmentation.
 STATE_SHARE_MAX = 0.6  # The rest is for activations.
+_NEARLY_FULL_SHARE = 0.75
 # `give_back` needs torch 2.13. With an older torch, `.grad` has to be a copy of the sum.
 CAN_BORROW = TORCH_SWAPPING.is_met()
 # This dict maps each borrowed storage to the summed gradient, and so keeps the sum alive.
@@ -36,6 +37,15 @@ def capacity(device: torch.device) -> int:
 
 def is_large(elements: int, device: torch.device) -> bool:
     return device.type == "cuda" and 4 * elements > LARGE_GRADIENT_SHARE * capacity(device)
+
+
+def is_nearly_full(device: torch.device) -> bool:
+    return bool(_allocated_bytes()["current"] > _NEARLY_FULL_SHARE * capacity(device))
+
+
+def _allocated_bytes() -> Any:
+    """Returns the "current" and the "peak" bytes, in less time than `memory_allocated` takes."""
+    return torch.cuda.memory_stats_as_nested_dict()["allocated_bytes"]["all"]
 
 
 def borrow(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
@@ -161,7 +171,7 @@ class LaneMemory:
     def end_pass(self) -> None:
         """Updates `_transient` after a new peak. A reset would disturb the script's statistics."""
         if self._device.type == "cuda" and self._buffers_max > 1:
-            allocated = torch.cuda.memory_stats_as_nested_dict()["allocated_bytes"]["all"]
+            allocated = _allocated_bytes()
             if allocated["peak"] != self._peak:
                 self._peak = allocated["peak"]
                 self._transient = max(self._transient, self._peak - allocated["current"])

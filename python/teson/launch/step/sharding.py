@@ -7,7 +7,7 @@ import functools
 import gc
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -268,10 +268,18 @@ class ParameterSharding:
             self._schedule_for.cache_clear()  # The detour has changed the prefetcher's forecasts.
             self._repeats_min *= SCHEDULE_BACKOFF
 
-    def retain_weights(self, device: torch.device) -> None:
-        """Keeps gathered weights during generation, in up to a quarter of the GPU's memory."""
-        if device.type == "cuda":
-            self._prefetcher.retain(gpu_memory.capacity(device) // 4)
+    def generating(self, device: torch.device, is_split: bool) -> AbstractContextManager[None]:
+        """Keeps an item's gathered weights from token to token, in up to a quarter of the GPU.
+
+        The weights give way to a growing key/value cache, unless the item `is_split`: the workers
+        of a group must all read alike."""
+        is_retained_anyway = self._model_elements <= self._prefetcher.window
+        if device.type != "cuda" or is_retained_anyway or not self.group.in_wave:
+            return nullcontext()
+        return self._prefetcher.retaining(
+            gpu_memory.capacity(device) // 4,
+            lambda: not is_split and gpu_memory.is_nearly_full(device),
+        )
 
     @contextmanager
     def diverging(self) -> Iterator[None]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
 import torch
 
 from .shard_group import Gathered, ShardedStorage, ShardGroup, StorageRef
@@ -10,6 +13,7 @@ from .shard_group import Gathered, ShardedStorage, ShardGroup, StorageRef
 _Read = tuple[StorageRef, bool, bool] | None
 _ELEMENTS_MIN = 8 << 20
 _FORECASTS_MAX = 1 << 18
+_READS_PER_MEMORY_CHECK = 16
 
 
 def _is_backward() -> bool:
@@ -37,10 +41,27 @@ class WeightPrefetcher:
         self.limit: int | None = None  # a smaller size than the usual, for want of memory
         self._resident: Gathered = {}
         self._room = 0  # the bytes that `_resident` may still take
+        self._is_short: Callable[[], bool] | None = None  # within `retaining`
+        self._reads = 0
 
     def retain(self, size: int) -> None:
         """Until `forget`, keeps the first `size` bytes of gathered weights in memory."""
         self._room = size - sum(map(len, self._resident.values()))
+
+    @contextmanager
+    def retaining(self, size: int, is_short: Callable[[], bool]) -> Iterator[None]:
+        """Works like `retain` within the block, but only until memory `is_short`."""
+        self.retain(size)
+        self._is_short = is_short
+        try:
+            yield
+        finally:
+            self._is_short = None
+            self._evict()
+
+    def _evict(self) -> None:
+        self._resident = {}
+        self._room = 0
 
     def is_retained(self, part: StorageRef) -> bool:
         return part in self._resident
@@ -62,8 +83,7 @@ class WeightPrefetcher:
         """Drops the gathered weights, since they may be about to change."""
         self._held = {}
         self._arriving = set()
-        self._resident = {}
-        self._room = 0
+        self._evict()
 
     def drop_if_large(self, storage: ShardedStorage) -> None:
         """Frees a weight that exceeds a window, without waiting for the next window."""
@@ -75,14 +95,20 @@ class WeightPrefetcher:
     def release_if_large(self, storage: ShardedStorage) -> None:
         """Frees a weight that exceeds a window, after the weight's first use in a forward pass.
 
-        An LM head thus makes room for its logits. Unless the weight is prefetched again, its next
-        read bypasses the windows."""
+        An LM head thus makes room for its logits. Unless the weight is prefetched again, no window
+        holds it at its next read."""
         is_first = storage.number not in self._released and not _is_backward()
         if is_first and storage.elements > self.window:
             self._released[storage.number] = True
+            if storage.bucket is None:  # The weight has ended its window, so the rest was read too.
+                self._held = {part: x for part, x in self._held.items() if part in self._arriving}
             self.drop_if_large(storage)
 
     def read(self, part: StorageRef) -> torch.Tensor:
+        if self._is_short:
+            self._reads += 1
+            if self._reads % _READS_PER_MEMORY_CHECK == 0 and self._is_short():
+                self._evict()
         if part in self._resident:
             return self._resident[part]
         read = part, _is_backward(), torch.is_grad_enabled()
@@ -92,7 +118,9 @@ class WeightPrefetcher:
         if part not in self._held:
             if self._released.get(part.number):
                 self._released[part.number] = False
-                return self._group.fetch([part])[part]
+                self._held |= self._group.fetch([part])
+                self._advance()
+                return self._held.pop(part)
             self._advance()
         if part in self._arriving:
             self._advance()
@@ -109,13 +137,20 @@ class WeightPrefetcher:
         seen = set()
         room = self.window
         bucket = None
+        # The loss needs the most memory, so an LM head prefetches nothing for the backward pass.
+        follows_large = False
         while state[1] is not None and state not in seen:
             seen.add(state)
-            part = state[1][0]
+            part, is_backward, _ = state[1]
+            if is_backward and follows_large:
+                break
+            storage = self._group.storages.get(part.number)
+            follows_large = (
+                not is_backward and storage is not None and storage.elements > self.window
+            )
             if part in self._held:
                 kept[part] = self._held[part]
             elif part not in missing:
-                storage = self._group.storages.get(part.number)
                 # The owner may have freed a storage that is only predicted, and not being read.
                 if storage is None or (storage.is_replaced and state != self._last):
                     break

@@ -1,4 +1,4 @@
-"""Patches `save_pretrained`, `push_to_hub` and `from_pretrained` for several workers.
+"""Patches `save_pretrained`, `push_to_hub`, `from_pretrained` and `generate` for several workers.
 
 This module may be imported before the script has imported torch.
 """
@@ -25,6 +25,7 @@ def adapt_models(is_sharded: bool) -> None:
         os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"
         PRETRAINED.replace(f"{module}:caching_allocator_warmup", lambda *_, **__: None)
         PRETRAINED.wrap(f"{module}:PreTrainedModel.from_pretrained")(_load_on_own_device)
+        PRETRAINED.wrap("transformers.generation.utils:GenerationMixin.generate")(_generate)
 
 
 def save_on_leader(library: Dependency, owner: str) -> None:
@@ -59,6 +60,18 @@ def _save_once(
     if keywords.get("push_to_hub"):
         return files.on_leader(lambda: write(save_directory))
     return files.on_leader(lambda: files.write_atomically(save_directory, write))
+
+
+def _generate(generate: Original, /, *arguments: object, **keywords: object) -> object:
+    """Wraps `generate`, which reads every sharded weight once for each token."""
+    from teson.launch import current
+
+    if not (current.has_runner() and process.is_main_thread()):
+        return generate(*arguments, **keywords)
+    runner = current.runner()
+    assert runner.sharding is not None
+    with runner.sharding.generating(runner.workers.device, runner.workers.split_degree > 1):
+        return generate(*arguments, **keywords)
 
 
 def _load_undistributed(load: Original, /, *arguments: object, **keywords: object) -> object:

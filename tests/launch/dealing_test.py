@@ -97,6 +97,28 @@ def test_a_subclass_of_dataloader_resumes_within_an_epoch(case):
     assert "the batches come from a Loader" in run.text(), run.text()
 
 
+def test_a_subclass_of_dataloader_that_iterates_as_usual_is_dealt(case):
+    command = [TRAINER, "subclass", "constructor"]
+    expected = result_in(plain(case, command))
+    loads = take_loads(case)
+    run = launch(case, "two", command, replicas=2, sets=WAITING + NO_AUDITS)
+    assert_close(result_in(run.text()), expected)
+    # Both workers load the 32 samples of two steps again, to see whether their order matters.
+    assert loads <= take_loads(case) <= loads + CHECKED_SAMPLES + 2 * 2 * 32
+
+    launch(case, "killed", command, options=["--steps=3"])
+    killed = launch(case, "killed", command, **KILL)
+    assert sha_of(killed) == sha_of(run) and not notices(killed), killed.text()
+
+
+def test_a_run_of_version_5_goes_on_loading_all_batches_of_a_subclass(case):
+    command = [TRAINER, "subclass", "constructor"]
+    launch(case, "run", command, options=["--steps=3"], env={"VERSION": "5"})
+    run = launch(case, "run", command, **KILL)
+    assert_close(result_in(run.text()), result_in(plain(case, command)))
+    assert "the batches come from a SmallBatches" in run.text(), run.text()
+
+
 def test_a_flaky_read_beside_a_growing_cache_looks_like_state_and_needs_consent(case):
     command = [TRAINER, "flaky", "metered"]
     run = launch(case, "run", command, options=["--accept-changes"], **KILL)

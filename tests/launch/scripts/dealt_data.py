@@ -13,6 +13,10 @@ import transformers
 
 torch.multiprocessing.set_start_method("fork")  # The script has no guard for `__main__`.
 kinds = set(sys.argv[1:])
+if "VERSION" in os.environ:
+    from teson.launch.step.rounds import Version
+
+    Version.LATEST = int(os.environ["VERSION"])
 meter = {"ids": 0, "passes": 0}
 tally = os.open(f"loads.{os.getpid()}", os.O_WRONLY | os.O_CREAT)
 
@@ -102,14 +106,21 @@ class Model(torch.nn.Sequential):
 
 
 class Loader(torch.utils.data.DataLoader):
-    pass
+    def __iter__(self):
+        return super().__iter__()
+
+
+class SmallBatches(torch.utils.data.DataLoader):
+    def __init__(self, dataset, **options):
+        super().__init__(dataset, **options | {"batch_size": 4})
 
 
 class OwnLoaders(transformers.Trainer):
     """Accelerate skips this loader's batches by making a plain DataLoader."""
 
     def get_train_dataloader(self):
-        return Loader(self.train_dataset, batch_size=4, collate_fn=self.data_collator)
+        cls = SmallBatches if "constructor" in kinds else Loader
+        return cls(self.train_dataset, batch_size=4, collate_fn=self.data_collator)
 
 
 def count_correct(prediction):

@@ -50,7 +50,8 @@ class Version:
 
     SHORT_EVALUATION_ROUNDS = 3  # An evaluation's window of batches takes several rounds.
     DEALT_BATCHES = 5  # Only the worker that computes a batch loads it.
-    LATEST = DEALT_BATCHES
+    DEALT_SUBCLASSES = 6  # That holds for subclasses of DataLoader too.
+    LATEST = DEALT_SUBCLASSES
 
 
 class GradientListener(Protocol):

@@ -96,6 +96,11 @@ class ScriptState:
         self.join()
         return bool(self._saved and not self._found and name not in self._saved.skeleton["kept"])
 
+    @property
+    def deals_subclasses(self) -> bool:
+        """Whether the run may deal the batches of a subclass of DataLoader."""
+        return self.version >= Version.DEALT_SUBCLASSES
+
     def _degree(self) -> int:
         return self._workers.expert_parallel or 1
 

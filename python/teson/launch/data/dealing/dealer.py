@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 import torch
 
-from teson.launch import NamedObjects, StateDict
+from teson.launch import NamedObjects, StateDict, compat
 from teson.launch.data.loaders import journal_of
 from teson.launch.runtime import notes, process
 from teson.launch.state.census import listed
@@ -90,7 +90,7 @@ class Dealer:
         if not self._runner.may_deal():
             yield from loader
             return
-        if obstacle := obstacle_of(loader, step_size):
+        if obstacle := obstacle_of(loader, step_size, self._runner.script.deals_subclasses):
             self.explain(obstacle, of_evaluation=not step_size)
             yield from loader
             return
@@ -156,8 +156,7 @@ class Dealer:
 
     def explain(self, obstacle: str, of_evaluation: bool = False) -> None:
         """Says once why every worker loads every batch, and what that costs."""
-        workers = self._runner.workers.count
-        if workers > 1 and self._runner.may_deal():
+        if (workers := self._runner.workers.count) > 1 and self._runner.may_deal():
             batches = "every batch of an evaluation" if of_evaluation else "every batch"
             text = Cost(
                 f"every worker loads {batches}, since {obstacle}. That is {workers} times the "
@@ -314,9 +313,8 @@ class Dealer:
         # The owner of the first batch does that, since it will probably own that batch too.
         ahead = _read_ahead(batches)
         reads_ahead = len(items) - 1 if self._runner.workers.count == 1 else 0
-        for each in [*batches, ahead] if is_in_order else ():
-            if each:
-                each.fetch()
+        for each in filter(None, [*batches, ahead]) if is_in_order else ():
+            each.fetch()
 
         def load(index: int) -> bytes:
             owned.append(index)
@@ -440,14 +438,16 @@ def _read_ahead(batches: list[DeferredBatch]) -> DeferredBatch | None:
     return latest if latest and latest.position == batches[-1].position + 1 else None
 
 
-def obstacle_of(loader: Any, step_size: int | None) -> str:
+def obstacle_of(loader: Any, step_size: int | None, deals_subclasses: bool) -> str:
     """Returns why a loader cannot be dealt, whatever its data, or ""."""
     is_stream = isinstance(getattr(loader, "dataset", None), torch.utils.data.IterableDataset)
     prepared = ("DataLoaderShard", "DataLoaderDispatcher") if is_stream else ("DataLoaderShard",)
     classes = [module_variable("accelerate.data_loader", name) for name in prepared]
     base = loader.base_dataloader if type(loader) in classes else loader
-    if type(base) is not torch.utils.data.DataLoader:
-        return f"the batches come from a {type(base).__name__}, and not from a plain DataLoader"
+    cls, plain = type(base), torch.utils.data.DataLoader
+    loads_alike = all(getattr(cls, x, None) is getattr(plain, x, None) for x in compat.LOADING)
+    if not (cls is plain or (loads_alike and deals_subclasses)):
+        return f"the batches come from a {cls.__name__}, and not from a plain DataLoader"
     if not getattr(base, "in_order", True):
         return "the loader has in_order=False"
     if is_stream and not step_size:

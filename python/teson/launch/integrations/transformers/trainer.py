@@ -103,7 +103,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
         step_size = self.args.gradient_accumulation_steps
         obstacle = self._teson_obstacle(dealt.TRAINING_METHODS, "training_step")
         # The loader that skips batches after a restart may be of another class than this one.
-        if obstacle := obstacle or obstacle_of(unwrapped(loader), step_size):
+        deals_subclasses = current.runner().script.deals_subclasses
+        if obstacle := obstacle or obstacle_of(unwrapped(loader), step_size, deals_subclasses):
             dealer.explain(obstacle)
         else:
             read = functools.partial(

@@ -286,6 +286,7 @@ def report(asked, make_bench, figures, needs_peers=True):
                 else ""
             )
             beside += ", range {:.3f} to {:.3f}".format(*line["range"]) if "range" in line else ""
+            beside += f", growth {line['growth']:.1f}" if "growth" in line else ""
             print(
                 json.dumps(line)
                 if asked.json

@@ -36,6 +36,8 @@ from namespaces import Cluster
 
 SCRIPT = HERE / "peers/pytorch/trainer_script.py"
 PEER, SIMPLE_FSDP, OWN_TORCHRUN = "torchrun", "simple_fsdp", "teson torchrun"
+BATCH = 2, 256  # the shape of a microbatch, as in the script
+STEP_TOKENS = 2 * BATCH[0] * BATCH[1]
 WARM_STEPS = 2
 REJOIN_STEPS = 20
 SLEEP_SECONDS = 0.3
@@ -50,7 +52,7 @@ sizes = dict(zip([*names.split(), "num_key_value_heads"], map(int, sys.argv[2:])
 config = transformers.LlamaConfig(**sizes, tie_word_embeddings=True)
 transformers.LlamaForCausalLM(config).save_pretrained(sys.argv[1])
 """
-SMOLLM, NARROW = "49152 576 1536 30 9 3", "8192 64 176 32 2 2"
+SMOLLM = "49152 576 1536 30 9 3"
 Times = list[tuple[int, float]]  # seconds from the launch to each step's end, also if repeated
 
 
@@ -58,21 +60,13 @@ class Job(NamedTuple):
     model: str = ""  # the sizes for MAKE_BASE_MODEL, or none for the script's own model
     is_sharded: bool = False
     is_compiled: bool = False
-    batch: tuple[int, int] = (2, 256)
     peer: str = PEER
 
-    @property
-    def tokens(self) -> int:
-        return 2 * self.batch[0] * self.batch[1]
-
     def environment(self) -> dict[str, str]:
-        flags = {"BENCH_FSDP": f"{self.is_sharded:d}", "BENCH_COMPILE": f"{self.is_compiled:d}"}
-        return flags | {"BENCH_BATCH": "x".join(map(str, self.batch))}
+        return {"BENCH_FSDP": f"{self.is_sharded:d}", "BENCH_COMPILE": f"{self.is_compiled:d}"}
 
 
 JOBS = {
-    "narrow": Job(NARROW, batch=(1, 16)),
-    "fsdp_narrow": Job(NARROW, is_sharded=True, batch=(1, 16)),
     "fsdp": Job(SMOLLM, is_sharded=True),
     "fsdp_compiled": Job(SMOLLM, is_sharded=True, is_compiled=True),
     "simple_fsdp": Job(SMOLLM, is_sharded=True, is_compiled=True, peer=SIMPLE_FSDP),
@@ -164,7 +158,7 @@ class Bench:
         if side != SIMPLE_FSDP:
             times = self.turn(side, [WARM_STEPS + self.asked.steps, 0], cluster)
             return {
-                "tokens_per_s": self._job.tokens / step_seconds(times),
+                "tokens_per_s": STEP_TOKENS / step_seconds(times),
                 "peak_bytes": self._peak_bytes,
                 "first_step_s": times[0][1],
                 "first_step_cpu_s": self._first_step_cpu_seconds,
@@ -172,10 +166,10 @@ class Bench:
         # The Trainer cannot run it, so it has a bare loop that does not clip gradients.
         command = [peers_python(), "-m", "torch.distributed.run", "--nproc-per-node=2"]
         command += [HERE / "peers/fsdp/run.py", side, "smollm"]
-        command += map(str, (*self._job.batch, WARM_STEPS, self.asked.steps))
+        command += map(str, (*BATCH, WARM_STEPS, self.asked.steps))
         env = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
         found: dict[str, float] = json.loads(subprocess.check_output(command, env=env))
-        return found | {"tokens_per_s": self._job.tokens / found["seconds"]}
+        return found | {"tokens_per_s": STEP_TOKENS / found["seconds"]}
 
     def throughput(self, cluster: Any = None) -> dict[str, list[dict[str, float]]]:
         found: dict[str, list[dict[str, float]]] = {OWN: [], self._job.peer: []}
@@ -191,7 +185,7 @@ class Bench:
         for number in range(self.asked.rounds):
             for side in sorted(found, reverse=number % 2 == 0):
                 times = self.turn(side, [saved + 2, saved, saved + 2])
-                speed = self._job.tokens / step_seconds(times[:saved])
+                speed = STEP_TOKENS / step_seconds(times[:saved])
                 pause = times[saved + 1][1] - times[saved][1]
                 found[side].append({"tokens_per_s": speed, "kill_to_step_s": pause})
         return {OWN: found[OWN_TORCHRUN], PEER: found[PEER]}

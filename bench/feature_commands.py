@@ -7,6 +7,7 @@ of the row `train`, which starts with an empty export cache. `resume` takes one 
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import pathlib
@@ -15,7 +16,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from bench_fsdp import HERE, OWN
 
@@ -92,15 +93,15 @@ class Commands:
             (self._folder / name).write_text(text)
         self._seconds([PYTHON, SCRIPTS / "command_inputs.py"])
 
-    def turn(self, side: str) -> dict[str, float]:
-        """Returns how often in a second the side, "teson" or "peer", does each row's work."""
-        rates: dict[str, float] = {}
-        for part in (self.generate, self.prepare, self.train, self.module, self.report, self.run):
-            for size, scale in SIZES.items():
-                shutil.rmtree(self._scratch)
-                self._scratch.mkdir()
-                rates |= {row + size: 1 / seconds for row, seconds in part(side == OWN, scale)}
-        return rates
+    def trial(self, sides: Sequence[str]) -> dict[str, dict[str, float]]:
+        """Returns how often in a second each side, "teson" or "peer", does each row's work."""
+        found: dict[str, dict[str, float]] = {side: {} for side in sides}
+        parts = self.generate, self.prepare, self.train, self.module, self.report, self.run
+        for part, (size, scale), side in itertools.product(parts, SIZES.items(), sides):
+            shutil.rmtree(self._scratch)
+            self._scratch.mkdir()
+            found[side] |= {row + size: 1 / seconds for row, seconds in part(side == OWN, scale)}
+        return found
 
     def generate(self, is_own: bool, scale: int) -> Rows:
         for kind in MODELS:

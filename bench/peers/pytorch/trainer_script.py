@@ -5,7 +5,7 @@
 It trains a Llama of 27 million parameters, or else the model in FOLDER/base, which torchrun
 shards with FSDP2 if BENCH_FSDP=1. It notes in FOLDER/times when each step has ended. For each
 worker, FOLDER/peaks has the most memory, and FOLDER/first_steps the CPU seconds until the first
-step's end. BENCH_BATCH is the shape of a microbatch, and BENCH_COMPILE=1 compiles the model.
+step's end. BENCH_COMPILE=1 compiles the model.
 """
 
 # mypy: allow-untyped-calls
@@ -24,7 +24,7 @@ import transformers
 from transformers.distributed.configuration_utils import DistributedConfig
 
 folder, (steps, save_steps, *kills) = pathlib.Path(sys.argv[1]), map(int, sys.argv[2:])
-sequences, length = map(int, os.environ.get("BENCH_BATCH", "2x256").split("x"))
+sequences, length = 2, 256
 
 
 class Clock(transformers.TrainerCallback):

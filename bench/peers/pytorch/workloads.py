@@ -1,18 +1,22 @@
-"""Ordinary Trainer and TRL jobs for bench_features.py, which runs them under several launchers.
+"""Ordinary training jobs for bench_features.py, which runs them under several launchers.
 
     workloads.py MODELS
     workloads.py MODELS FOLDER WORKLOAD...
 
-The first form saves the models, with random weights. The second notes in FOLDER/events when each
-step has ended. A workload's name may end in ":large". With BENCH_FSDP=1, two ranks shard
-the models with FSDP2.
+The first form saves the models, with random weights. With the second, each worker reports each step
+to the socket FOLDER/socket, and waits for an answer. A workload's name may end in one of the `SIZES`, as
+in "t5:wide". BENCH_SIDE is "launch" under `teson launch`, "fsdp2" if two ranks are to shard the
+models with FSDP2, and otherwise "ddp".
 """
 
 # mypy: allow-untyped-calls, disable-error-code="attr-defined"
 from __future__ import annotations
 
+import functools
 import os
 import pathlib
+import resource
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -20,15 +24,17 @@ from typing import Any, NamedTuple
 
 import torch
 import transformers
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers.distributed.configuration_utils import DistributedConfig
 
 VOCABULARY = 4096
 WARM_STEPS = 4
+SIDE = os.environ.get("BENCH_SIDE")
 TOKENS = {"vocab_size": VOCABULARY, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 2}
 
 
 class Size(NamedTuple):
-    """On a small input the host bounds the step, as on a GPU. On a large one the kernels do."""
+    """The host bounds a narrow model's step, as on a GPU, and the kernels bound a wide one's."""
 
     width: int
     layers: int
@@ -37,7 +43,11 @@ class Size(NamedTuple):
     steps: int  # that are timed
 
 
-SIZES = {"": Size(64, 16, 1, 16, 20), "large": Size(384, 6, 2, 128, 5)}
+SIZES = {
+    "": Size(width=64, layers=16, sequences=1, length=16, steps=30),
+    "large": Size(width=64, layers=160, sequences=1, length=16, steps=5),
+    "wide": Size(width=384, layers=8, sequences=2, length=128, steps=5),
+}
 
 
 class Model(NamedTuple):
@@ -60,7 +70,15 @@ def decoder(kind: str, **settings: object) -> Model:
 def resnet_config(size: Size) -> Any:
     widths = [size.width // 4, size.width // 2, size.width, size.width]
     settings: Any = {"embedding_size": widths[0], "hidden_sizes": widths, "num_labels": 10}
-    return transformers.ResNetConfig(**settings, depths=[2] * 4, layer_type="basic")
+    return transformers.ResNetConfig(**settings, depths=[size.layers // 8] * 4, layer_type="basic")
+
+
+def narrow_config(size: Size) -> Any:
+    """With the smallest size, this is the narrow Llama: 32 layers of width 64."""
+    config = decoder("llama", tie_word_embeddings=True).config(size)
+    config.update({"vocab_size": 2 * VOCABULARY, "intermediate_size": 11 * size.width // 4})
+    config.num_hidden_layers *= 2
+    return config
 
 
 def bert_config(size: Size) -> Any:
@@ -79,6 +97,7 @@ def t5_config(size: Size) -> Any:
 
 MODELS = {
     "llama": decoder("llama"),
+    "narrow": Model(transformers.AutoModelForCausalLM, narrow_config),
     "experts": decoder("qwen3_moe", num_experts=8, num_experts_per_tok=2, moe_intermediate_size=64),
     "resnet": Model(
         transformers.AutoModelForImageClassification, resnet_config, "resnet.encoder.stages.*"
@@ -90,14 +109,11 @@ MODELS = {
 }
 
 
-class Clock(transformers.TrainerCallback):
-    def __init__(self, name: str) -> None:
-        self.name = name
-
+class StepLog(transformers.TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if state.is_world_process_zero:
-            with (folder / "events").open("a") as events:
-                print(self.name, time.monotonic(), file=events)
+            with (folder / "steps.txt").open("a") as log:
+                print(state.global_step, time.monotonic(), file=log)
 
 
 class Workload:
@@ -110,7 +126,7 @@ class Workload:
 
     def model(self, kind: str) -> Any:
         options = {}
-        if os.environ.get("BENCH_FSDP") == "1":
+        if SIDE == "fsdp2":
             plan = dict.fromkeys(MODELS[kind].blocks.split(), "free_full_weight") or None
             options["distributed_config"] = DistributedConfig(fsdp_size=2, fsdp_plan=plan)
         return MODELS[kind].auto.from_pretrained(models / f"{kind}{self.size_name}", **options)
@@ -166,15 +182,32 @@ def lora(work: Workload) -> Any:
     return work.trainer(peft.get_peft_model(work.model("llama"), lora_config()))
 
 
-def adafactor(work: Workload) -> Any:
-    """This optimizer is not element-wise."""
+def callback(work: Workload) -> Any:
+    """The main process appends to a file in every step."""
     trainer = work.trainer(work.model("llama"))
-    trainer.optimizer = torch.optim.Adafactor(trainer.model.parameters())
+    trainer.add_callback(StepLog())
     return trainer
 
 
+def checkpoints(work: Workload) -> Any:
+    """Under `teson launch`, the command asks for the checkpoints, and stops the first session."""
+    if SIDE == "launch":
+        return work.trainer(work.model("llama"))
+    saved = sorted((folder / work.name).glob("checkpoint-*"))
+    steps = WARM_STEPS + 5 + bool(saved)
+    saves = {"save_strategy": "steps", "save_steps": 1, "save_total_limit": 2, "max_steps": steps}
+    trainer = work.trainer(work.model("llama"), **saves)
+    trainer.train = functools.partial(trainer.train, bool(saved))
+    return trainer
+
+
+def export(work: Workload) -> Any:
+    saves = {"save_strategy": "steps", "save_steps": 1, "save_total_limit": 2}
+    return work.trainer(work.model("llama"), **saves, save_only_model=True)
+
+
 def resnet(work: Workload) -> Any:
-    side = 64 if work.size_name else 32
+    side = 64 if work.size_name == "wide" else 32
     images = torch.randn(8 * work.rows, 3, side, side)
     rows = [{"pixel_values": each, "labels": number % 10} for number, each in enumerate(images)]
     batch = 8 * work.size.sequences
@@ -187,12 +220,24 @@ def evaluation(work: Workload) -> Any:
     def accuracy(found: Any) -> dict[str, float]:
         return {"accuracy": float((found.predictions.argmax(-1) == found.label_ids).mean())}
 
-    batch = 8 if not work.size_name else 2
+    batch = 2 if work.size_name == "wide" else 8
     rows = [{"input_ids": ids, "labels": int(ids[0] % 2)} for ids in work.tokens(32 * batch)]
     settings = work.settings(eval_strategy="steps", eval_steps=1, max_steps=WARM_STEPS + 3)
     arguments = transformers.TrainingArguments(**settings, per_device_eval_batch_size=batch)
     return transformers.Trainer(
         work.model("bert"), arguments, None, rows, rows, compute_metrics=accuracy
+    )
+
+
+def generation(work: Workload) -> Any:
+    """Each of a few steps is followed by an evaluation that generates eight tokens."""
+    rows: Any = [{"input_ids": ids, "labels": ids} for ids in work.tokens(16)]
+    settings = work.settings(eval_strategy="steps", eval_steps=1, max_steps=WARM_STEPS + 3)
+    arguments = transformers.Seq2SeqTrainingArguments(
+        **settings, predict_with_generate=True, generation_max_length=work.size.length + 8
+    )
+    return transformers.Seq2SeqTrainer(
+        work.model("llama"), arguments, None, rows, rows, compute_metrics=lambda _: {}
     )
 
 
@@ -215,17 +260,61 @@ def grpo(work: Workload) -> Any:
     return trl.GRPOTrainer(work.model("llama"), reward, arguments, **work.texts("prompt"))
 
 
+def loop(work: Workload) -> None:
+    """A hand-written loop, in each side's own way."""
+    model = work.model("llama").train()
+    optimizer = torch.optim.AdamW(model.parameters())
+    steps: Any = work.tokens(work.rows).view(work.steps, 2, work.size.sequences, -1)
+    if SIDE == "launch":
+        import teson
+
+        job = teson.join()
+        job.keep(model=model, optimizer=optimizer)
+        steps = job.steps(steps)
+    elif SIDE == "ddp":
+        if not torch.distributed.is_initialized():
+            torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(model)
+
+    def backward(ids: torch.Tensor) -> None:
+        model(ids, labels=ids).loss.backward()
+
+    for microbatches in steps:
+        if SIDE == "launch":
+            job.accumulate(backward, microbatches)
+        else:
+            backward(microbatches[torch.distributed.get_rank()])
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+
+
 TRAINERS: dict[str, Callable[[Workload], Any]] = {
-    "llama": lambda work: work.trainer(work.model("llama")),
+    "narrow": lambda work: work.trainer(work.model("narrow")),
     "experts": lambda work: work.trainer(work.model("experts")),
     "t5": lambda work: work.trainer(work.model("t5")),
-    "adafactor": adafactor,
-    "lora": lora,
-    "resnet": resnet,
-    "evaluation": evaluation,
-    "dpo": dpo,
-    "grpo": grpo,
+    "adafactor": lambda work: work.trainer(work.model("llama"), optim="adafactor"),
+    "logging": lambda work: work.trainer(work.model("llama"), logging_steps=1),
+    **{each.__name__: each for each in (callback, checkpoints, export, lora)},
+    **{each.__name__: each for each in (resnet, evaluation, generation, dpo, grpo)},
 }
+
+
+def report_step(bench: socket.socket, name: str, *_: object) -> None:
+    peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    bench.sendall(f"{name} {peak_bytes}".encode())
+    bench.recv(1)
+
+
+def train(name: str, bench: socket.socket) -> None:
+    transformers.set_seed(0)
+    work = Workload(name)
+    with register_optimizer_step_post_hook(functools.partial(report_step, bench, name)):
+        if work.kind == "loop":
+            loop(work)
+        else:
+            TRAINERS[work.kind](work).train()
+
 
 models = pathlib.Path(sys.argv[1])
 if not sys.argv[2:]:
@@ -234,9 +323,7 @@ if not sys.argv[2:]:
             auto.from_config(config(size)).save_pretrained(models / f"{kind}{size_name}")
 else:
     folder = pathlib.Path(sys.argv[2])
+    bench = socket.socket(socket.AF_UNIX)
+    bench.connect(str(folder / "socket"))
     for name in sys.argv[3:]:
-        transformers.set_seed(0)
-        work = Workload(name)
-        trainer = TRAINERS[work.kind](work)
-        trainer.add_callback(Clock(name))
-        trainer.train()
+        train(name, bench)

@@ -24,6 +24,7 @@ import collections
 import itertools
 import os
 import pathlib
+import select
 import shutil
 import socket
 import statistics
@@ -45,7 +46,6 @@ KINDS = """narrow resnet t5 experts lora adafactor logging callback export evalu
 generation dpo grpo loop""".split()
 SIZES = {"small": "", "large": ":large", "wide": ":wide"}
 WARM_STEPS = 4  # as in the script
-START_SECONDS_MAX = 600
 SAVED_STEPS = WARM_STEPS + 5
 TWO_RANKS = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
 LAUNCH = ["launch", "--set=train.device=cpu", "--set=checkpoint.interval=off"]
@@ -78,11 +78,16 @@ class Session:
         with socket.socket(socket.AF_UNIX) as server, self._log.open("w") as log:
             server.bind(str(folder / "socket"))
             server.listen()
-            server.settimeout(START_SECONDS_MAX)
             self._process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
-            self._workers = [server.accept()[0] for _ in range(2)]
+            self._workers = [self._accept(server) for _ in range(2)]
         self._wait_for_step()
         self.start_seconds = time.monotonic() - began
+
+    def _accept(self, server: socket.socket) -> socket.socket:
+        while not select.select([server], [], [], 1)[0]:
+            if self._process.poll() is not None:
+                sys.exit(self._log.read_text())
+        return server.accept()[0]
 
     def _wait_for_step(self) -> str:
         """Returns the name of the workload, or "" once the command has ended."""

@@ -4,9 +4,9 @@
     workloads.py MODELS FOLDER WORKLOAD...
 
 The first form saves the models, with random weights. With the second, each worker reports each step
-to the socket FOLDER/socket, and waits for an answer. A workload's name may end in one of the `SIZES`, as
-in "t5:wide". BENCH_SIDE is "launch" under `teson launch`, "fsdp2" if two ranks are to shard the
-models with FSDP2, and otherwise "ddp".
+to the socket FOLDER/socket, and waits for an answer. A workload's name may end in one of the
+`SIZES`, as in "t5:wide". BENCH_SIDE is "launch" under `teson launch`, "fsdp2" if two ranks are to
+shard the models with FSDP2, and otherwise "ddp".
 """
 
 # mypy: allow-untyped-calls, disable-error-code="attr-defined"
@@ -116,6 +116,28 @@ class StepLog(transformers.TrainerCallback):
                 print(state.global_step, time.monotonic(), file=log)
 
 
+class ShardedCheckpoints(transformers.TrainerCallback):
+    """Saves and loads FSDP2's state, which the Trainer cannot."""
+
+    def on_train_begin(self, *_: Any, model: Any, optimizer: Any, **__: Any) -> None:  # type: ignore[override]
+        from torch.distributed import checkpoint
+        from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+
+        if (folder / "sharded").exists():
+            weights, moments = get_state_dict(model, optimizer.optimizer)
+            checkpoint.load({"model": weights, "optim": moments}, checkpoint_id=folder / "sharded")
+            set_state_dict(
+                model, optimizer.optimizer, model_state_dict=weights, optim_state_dict=moments
+            )
+
+    def on_step_end(self, *_: Any, model: Any, optimizer: Any, **__: Any) -> None:  # type: ignore[override]
+        from torch.distributed import checkpoint
+        from torch.distributed.checkpoint.state_dict import get_state_dict
+
+        weights, moments = get_state_dict(model, optimizer.optimizer)
+        checkpoint.save({"model": weights, "optim": moments}, checkpoint_id=folder / "sharded")
+
+
 class Workload:
     def __init__(self, name: str) -> None:
         self.name = name
@@ -138,6 +160,7 @@ class Workload:
             "bf16": False,
             "max_steps": self.steps,
             "per_device_train_batch_size": self.size.sequences,
+            "lr_scheduler_type": "constant",
             "save_strategy": "no",
             "ddp_find_unused_parameters": False,
             "disable_tqdm": True,
@@ -192,7 +215,12 @@ def callback(work: Workload) -> Any:
 def checkpoints(work: Workload) -> Any:
     """Under `teson launch`, the command asks for the checkpoints, and stops the first session."""
     if SIDE == "launch":
-        return work.trainer(work.model("llama"))
+        return work.trainer(work.model("llama"), max_steps=100)
+    if SIDE == "fsdp2":
+        steps = 1 if (folder / "sharded").exists() else WARM_STEPS + 5
+        trainer = work.trainer(work.model("llama"), max_steps=steps)
+        trainer.add_callback(ShardedCheckpoints())
+        return trainer
     saved = sorted((folder / work.name).glob("checkpoint-*"))
     steps = WARM_STEPS + 5 + bool(saved)
     saves = {"save_strategy": "steps", "save_steps": 1, "save_total_limit": 2, "max_steps": steps}
@@ -300,7 +328,9 @@ TRAINERS: dict[str, Callable[[Workload], Any]] = {
 }
 
 
-def report_step(bench: socket.socket, name: str, *_: object) -> None:
+def report_step(bench: socket.socket, name: str, optimizer: Any, *_: object) -> None:
+    if not any(group["lr"] for group in optimizer.param_groups):
+        return  # torch takes such a step to make the state that it then loads.
     peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     bench.sendall(f"{name} {peak_bytes}".encode())
     bench.recv(1)

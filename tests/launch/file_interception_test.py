@@ -12,6 +12,7 @@ import tempfile
 import numpy
 import pytest
 from interpreter import PACKAGE
+from launching import plain
 
 pytestmark = pytest.mark.one_process
 
@@ -134,3 +135,14 @@ def test_a_log_moves_to_its_end_unless_the_script_seeks_in_it(runtime):
             pathlib.Path(name).write_text("leader\n")
         assert logs.align() == []
         assert (following.tell(), seeking.tell()) == (7, 0)
+
+
+def test_a_listener_does_not_keep_the_scripts_files_from_being_flushed(case):
+    (case.folder / "a.py").write_text(
+        "from teson.common.file_events import listen\n"
+        "log = open('log', 'w')\n"
+        "log.write('x')\n"
+        "listen(lambda event: None)\n"
+    )
+    plain(case, ["a.py"])
+    assert (case.folder / "log").read_text() == "x"

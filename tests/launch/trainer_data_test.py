@@ -52,3 +52,26 @@ def test_an_evaluation_holds_a_few_batches_and_keeps_its_random_numbers(case):
         text
     )  # Release 0.5.0 draws these, in rounds of 128.
     assert int(re.search(r"HELD (\d+)", text)[1]) <= 10, text
+
+
+@pytest.mark.parametrize("kind", ["trainer", "loop"])
+@pytest.mark.parametrize("step", [4, 8])
+def test_a_loader_keeps_its_own_iter_and_its_count_of_epochs_through_a_restart(case, kind, step):
+    command = [SCRIPTS / "own_loader.py", kind]
+    expected = re.findall("WEIGHT .*", plain(case, command))
+    kill = [f"kill:replica=0,step={step}"]
+    run = launch(case, "run", command, sets=["checkpoint.every=1"], inject=kill)
+    assert len(run.summary()["failures"]) == 1
+    assert re.findall("WEIGHT .*", run.text()) == expected and expected, run.text()
+
+
+def test_a_loader_that_passes_attributes_on_is_not_copied(case):
+    command = [SCRIPTS / "own_loader.py", "loop", "forwarding"]
+    run = launch(case, "run", command, replicas=2, sets=WAITING)
+    assert re.findall("WEIGHT .*", run.text()) == re.findall("WEIGHT .*", plain(case, command))
+
+
+def test_a_model_may_choose_its_trained_layers_in_train(case):
+    command = [SCRIPTS / "own_loader.py", "trainer", "thawing"]
+    run = launch(case, "run", command, replicas=2, sets=WAITING)
+    assert re.findall("WEIGHT .*", run.text()) == re.findall("WEIGHT .*", plain(case, command))

@@ -423,5 +423,7 @@ save_total_limit output_dir run_name disable_tqdm use_cpu tf32 local_rank datase
 dataloader_num_workers dataloader_pin_memory dataloader_prefetch_factor""".split()
 
 # A subclass of DataLoader that overrides none of these loads its batches as DataLoader does.
-LOADING = """__iter__ __getattribute__ _get_iterator _index_sampler _auto_collation load_state_dict
+# The second line has those that a probe's copy of the loader would call.
+LOADING = """__iter__ _get_iterator _index_sampler _auto_collation load_state_dict
+__getattribute__ __getattr__ __copy__ __reduce__ __reduce_ex__ __getstate__ __setstate__ __del__
 dataset sampler batch_sampler collate_fn""".split()

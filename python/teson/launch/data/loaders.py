@@ -25,6 +25,7 @@ from teson.launch import NamedObjects, StateDict
 from teson.launch.compat import Original
 from teson.launch.runtime import randomness
 from teson.launch.state.values import digest, is_data
+from teson.launch.state.variables import is_user_object
 
 from .pipeline import Pipeline
 from .schedules import DataSchedule
@@ -205,7 +206,7 @@ class LoaderJournal:
         self.pipeline = Pipeline()
         self.starter = PassStarter(self.loader, iterate)
         self.head_start: HeadStart | None = None  # for the next pass
-        self._count = 0
+        self.count = 0  # the number of passes that have begun
         # A pass is open for as long as the script holds its iterator.
         self._passes = weakref.WeakValueDictionary[int, LoaderPass]()
         self._latest: _PassRecord | None = None
@@ -216,11 +217,6 @@ class LoaderJournal:
 
     def __reduce__(self) -> Any:
         return bool, ()  # A pickled loader has no journal.
-
-    @property
-    def count(self) -> int:
-        """The number of passes that have begun."""
-        return self._count
 
     def parts(self) -> NamedObjects:
         return parts_of(self.loader())
@@ -234,7 +230,8 @@ class LoaderJournal:
 
     def search(self) -> None:
         """Finds the state in the loader's parts, which the script may have replaced."""
-        self.pipeline.search(**self.parts())
+        own = {"loader": self.loader()} if is_user_object(self.loader()) else {}
+        self.pipeline.search(**self.parts(), **own)
 
     @functools.cached_property
     def schedule(self) -> DataSchedule | None:
@@ -259,14 +256,14 @@ class LoaderJournal:
                 continued.notes.setdefault("place", place)
                 return continued
 
-        self._count += 1
+        self.count += 1
         recorded = None
         if goal:
             self.starter.first_random = goal["first_random"]
-            recorded = goal["passes"].get(self._count)
+            recorded = goal["passes"].get(self.count)
         if recorded and self._is_seekable():
             recorded = recorded | {"tape": _without_collator(recorded["tape"])}
-        opened = self._open(self._count, recorded)
+        opened = self._open(self.count, recorded)
         opened.notes.setdefault("place", place)
         return opened
 
@@ -277,18 +274,18 @@ class LoaderJournal:
         self.search()
         state = self.pipeline.state(with_orders=True)
         with randomness.seeded():
-            if self._may_reread and self._count in saved["passes"]:
-                found = self.resume(self._count, saved, goal, None)
+            if self._may_reread and self.count in saved["passes"]:
+                found = self.resume(self.count, saved, goal, None)
             else:
                 self.starter.load_cursor(saved["kept"])
-                found = self._open(self._count, None)
+                found = self._open(self.count, None)
                 found.tape.is_repeatable = False  # It lacks the earlier calls.
         self.pipeline.load(state)
         return found
 
     def _open(self, number: int, saved: StateDict | None) -> LoaderPass:
         opened = self._passes[number] = LoaderPass(self, number, saved)
-        if number == self._count:
+        if number == self.count:
             self._latest = _PassRecord(opened.tape, opened.notes)
         return opened
 
@@ -299,16 +296,16 @@ class LoaderJournal:
             return self._interrupted | {"pipeline": self.pipeline.state(with_orders=True)}
 
         passes = {number: (each.tape, each.notes) for number, each in self._passes.items()}
-        is_open = self._count in passes
+        is_open = self.count in passes
         open_ = sorted(number for number, (tape, _) in passes.items() if tape.is_repeatable)
         if self._latest:
-            passes[self._count] = self._latest
+            passes[self.count] = self._latest
         for _, notes in passes.values():
             if not is_data(notes["cursor"]):
                 notes["cursor"] = None
 
         return {
-            "count": self._count,
+            "count": self.count,
             "is_primed": self.starter.is_primed(),
             "open": open_,
             "passes": {
@@ -326,14 +323,17 @@ class LoaderJournal:
 
         A loader that `reads_kept_state` may also change that state, so it must not read any batch
         again after the state has been loaded."""
-        count = saved["count"]
-        if self._count > count or self._is_seekable():
+        if self.count > (count := saved["count"]):
             return
         self.search()
-        if count > self._count:
-            if self._count + 1 not in saved["open"] and not saved.get("is_primed", True):
+        if self._is_seekable():  # A subclass of the script's may still count its epochs.
+            own = {path: x for path, x in saved["pipeline"].items() if path.startswith("loader.")}
+            self.pipeline.load(own)
+            return
+        if count > self.count:
+            if self.count + 1 not in saved["open"] and not saved.get("is_primed", True):
                 self.starter.unprime()  # The loader was primed for a pass that this worker skips.
-            self._count = count
+            self.count = count
             self._latest = None
         self.starter.first_random = goal["first_random"]
         for number, held in sorted(self._match(saved).items()):
@@ -354,7 +354,7 @@ class LoaderJournal:
         """Returns a name for a warning if `restore` has lost an unfinished pass.
 
         The `named` passes are held by variables, which the caller reports itself."""
-        if self._count != saved["count"] or self.starter.is_kept or self._is_seekable():
+        if self.count != saved["count"] or self.starter.is_kept or self._is_seekable():
             return []
         lost = (n for n in saved["open"] if n not in self._passes and n not in named)
         if any(saved["passes"][number].get("is_midway") for number in lost):

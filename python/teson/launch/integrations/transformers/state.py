@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 
 from teson.common.encoding.names import stored_as
 from teson.launch import NamedObjects, StateDict, current
@@ -45,6 +46,8 @@ from .output_dir import follow_output_dir
 _NAME = "trainer"
 _TRAINABLE = torch.nn.Module, torch.nn.Parameter
 _VARIABLES_MAX = 2000
+# Accelerate's `skip_first_batches` makes one of these, and so would bypass any other `__iter__`.
+_SKIPPABLE = torch.utils.data.DataLoader, DataLoaderShard, DataLoaderDispatcher
 _trainings = itertools.count(1)
 
 
@@ -184,8 +187,7 @@ class TrainerRun(StateWithData):
             if self._dataset is not None and is_reread:
                 self._dataset.has_state.fill_(1)
                 loader = RereadLoader(loader, None)
-            elif not isinstance(loader, (torch.utils.data.DataLoader, RereadLoader)):
-                # Accelerate's `skip_first_batches` would bypass the loader's wrapper.
+            elif type(loader) not in (*_SKIPPABLE, RereadLoader):
                 loader = RereadLoader(loader, None)
             if self.saved.get("sources"):
                 sources.restore([], self.saved["sources"])

@@ -14,7 +14,6 @@ from teson.launch.data.dealing.batches import DeferredBatch, loaded
 from teson.launch.data.dealing.dealer import obstacle_of
 from teson.launch.integrations import MixinBase, files
 from teson.launch.main_process.turns import key_of
-from teson.launch.state.model_index import TRAINING
 from teson.launch.state.values import as_data
 from teson.launch.step.rounds import RoundKind
 from teson.notices import NotChecked
@@ -197,8 +196,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
                 f"`teson launch` cannot follow the training loop of {type(self).__name__}"
             )
         if not run.losses:
-            if not all(map(TRAINING, runner.registry.index_of_round().modules)):
-                model.train()  # Otherwise every item would change the modes.
+            model.train()  # An item's call is undone, and an override may also freeze layers.
             if callable(getattr(self.optimizer, "train", None)):
                 self.optimizer.train()
             with bf16_activations(self.args):  # Rollouts are scored with the precision of training.

@@ -123,7 +123,7 @@ def test_grpo(case):
     one_hash_across_a_kill_and_a_resume(case, [SCRIPTS / "trainers.py", "grpo"])
 
 
-def test_generation_gathers_each_weight_once_unless_the_gpu_is_nearly_full(case):
+def test_generation_gathers_for_two_tokens_unless_the_gpu_is_nearly_full(case):
     command, controls = [SCRIPTS / "generation.py"], {"mib": 512}
     run = launch(case, "run", command, ["cluster.prefetch_mb=0.01"], controls, options=SHARDS)
     expected = re.findall("TOKENS .*", plain_output(command, **controls))
@@ -133,7 +133,7 @@ def test_generation_gathers_each_weight_once_unless_the_gpu_is_nearly_full(case)
     roomy, full = (
         sum(map(int, re.findall(rf"GATHERED {x} (\d+)", run.text()))) for x in (0.0, 0.8)
     )
-    assert roomy == model and full > 11 * model, run.text()
+    assert 2 * model <= roomy < 3 * model and full > 11 * model, run.text()
 
 
 def test_llama_8b_keeps_its_peak_down_to_the_last_replica(case):

@@ -127,6 +127,8 @@ class RolloutMixin(BufferedMixin):
         groups = [prompts[first : first + size] for first in range(0, len(prompts), size)]
 
         def generate_part(index: int) -> Any:
+            if sharding := current.runner().sharding:
+                sharding.retain_weights(current.runner().workers.device)
             return generate(groups[index], images, *others, **keywords)
 
         parts = self._teson_divide(RoundKind.map, generate_part, groups)

@@ -40,12 +40,12 @@ def is_large(elements: int, device: torch.device) -> bool:
 
 
 def is_nearly_full(device: torch.device) -> bool:
-    return bool(_allocated_bytes()["current"] > _NEARLY_FULL_SHARE * capacity(device))
+    return bool(_allocated_bytes(device)["current"] > _NEARLY_FULL_SHARE * capacity(device))
 
 
-def _allocated_bytes() -> Any:
+def _allocated_bytes(device: torch.device) -> Any:
     """Returns the "current" and the "peak" bytes, in less time than `memory_allocated` takes."""
-    return torch.cuda.memory_stats_as_nested_dict()["allocated_bytes"]["all"]
+    return torch.cuda.memory_stats_as_nested_dict(device)["allocated_bytes"]["all"]
 
 
 def borrow(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
@@ -171,7 +171,7 @@ class LaneMemory:
     def end_pass(self) -> None:
         """Updates `_transient` after a new peak. A reset would disturb the script's statistics."""
         if self._device.type == "cuda" and self._buffers_max > 1:
-            allocated = _allocated_bytes()
+            allocated = _allocated_bytes(self._device)
             if allocated["peak"] != self._peak:
                 self._peak = allocated["peak"]
                 self._transient = max(self._transient, self._peak - allocated["current"])

@@ -256,7 +256,7 @@ class ParameterSharding:
                 gradients.begin_wave(item, self._prefetcher)
             if self._model_elements <= self._prefetcher.window:  # One window holds it anyway.
                 self._prefetcher.retain(torch.float32.itemsize * self._prefetcher.window)
-            # The code of `job.once` may export the model.
+            # `job.once` is where a script exports its model, which must show torch's own layers.
             layers = nullcontext() if kind == RoundKind.once else plain_weights(self._prefetcher)
             with self.dispatcher.dispatching(bool(gradients and gradients.may_overlap)):
                 with self.group.running(wave), layers:
@@ -268,18 +268,19 @@ class ParameterSharding:
             self._schedule_for.cache_clear()  # The detour has changed the prefetcher's forecasts.
             self._repeats_min *= SCHEDULE_BACKOFF
 
-    def generating(self, device: torch.device, is_split: bool) -> AbstractContextManager[None]:
-        """Keeps an item's gathered weights from token to token, in up to a quarter of the GPU.
+    def retain_weights(self, device: torch.device) -> None:
+        """Keeps gathered weights until the round ends, in up to a quarter of the GPU's memory."""
+        if device.type == "cuda":
+            self._prefetcher.retain(gpu_memory.capacity(device) // 4)
 
-        The weights give way to a growing key/value cache, unless the item `is_split`: the workers
-        of a group must all read alike."""
-        is_retained_anyway = self._model_elements <= self._prefetcher.window
-        if device.type != "cuda" or is_retained_anyway or not self.group.in_wave:
+    def generating(self, device: torch.device) -> AbstractContextManager[None]:
+        """Works like `retain_weights` for one generation, but gives way to the script's tensors.
+
+        Workers may then gather different weights, which those that split an item must not."""
+        if device.type != "cuda" or not self.group.in_wave:
             return nullcontext()
-        return self._prefetcher.retaining(
-            gpu_memory.capacity(device) // 4,
-            lambda: not is_split and gpu_memory.is_nearly_full(device),
-        )
+        is_short = functools.partial(gpu_memory.is_nearly_full, device)
+        return self._prefetcher.retaining_repeats(gpu_memory.capacity(device) // 4, is_short)
 
     @contextmanager
     def diverging(self) -> Iterator[None]:

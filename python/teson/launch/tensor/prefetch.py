@@ -20,6 +20,27 @@ def _is_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+class _Repeats:
+    """Follows the reads of a block that uses the same weights many times."""
+
+    def __init__(self, is_short: Callable[[], bool]) -> None:
+        self._is_short = is_short
+        self._parts: set[StorageRef] = set()
+        self._reads = 0
+
+    def add(self, part: StorageRef) -> bool:
+        """Returns whether `part` has been gathered before."""
+        is_repeat = part in self._parts
+        self._parts.add(part)
+        return is_repeat
+
+    def must_give_way(self, is_resident: bool) -> bool:
+        """Checks the memory before each gather, and now and then while none is needed."""
+        self._reads += 1
+        is_due = not is_resident or self._reads % _READS_PER_MEMORY_CHECK == 0
+        return is_due and self._is_short()
+
+
 class WeightPrefetcher:
     """Predicts each read of a weight from the two reads before. A wrong guess only costs time.
 
@@ -41,22 +62,26 @@ class WeightPrefetcher:
         self.limit: int | None = None  # a smaller size than the usual, for want of memory
         self._resident: Gathered = {}
         self._room = 0  # the bytes that `_resident` may still take
-        self._is_short: Callable[[], bool] | None = None  # within `retaining`
-        self._reads = 0
+        self._repeats: _Repeats | None = None
 
     def retain(self, size: int) -> None:
         """Until `forget`, keeps the first `size` bytes of gathered weights in memory."""
         self._room = size - sum(map(len, self._resident.values()))
 
     @contextmanager
-    def retaining(self, size: int, is_short: Callable[[], bool]) -> Iterator[None]:
-        """Works like `retain` within the block, but only until memory `is_short`."""
-        self.retain(size)
-        self._is_short = is_short
+    def retaining_repeats(self, size: int, is_short: Callable[[], bool]) -> Iterator[None]:
+        """Within the block, retains weights that are read again, unless memory `is_short`.
+
+        The first pass of a generation takes the most memory, and retains nothing."""
+        if self._room or self._resident or self._repeats:  # The weights are retained already.
+            yield
+            return
+        self._room = size
+        self._repeats = _Repeats(is_short)
         try:
             yield
         finally:
-            self._is_short = None
+            self._repeats = None
             self._evict()
 
     def _evict(self) -> None:
@@ -105,10 +130,8 @@ class WeightPrefetcher:
             self.drop_if_large(storage)
 
     def read(self, part: StorageRef) -> torch.Tensor:
-        if self._is_short:
-            self._reads += 1
-            if self._reads % _READS_PER_MEMORY_CHECK == 0 and self._is_short():
-                self._evict()
+        if self._repeats and self._repeats.must_give_way(part in self._resident):
+            self._evict()
         if part in self._resident:
             return self._resident[part]
         read = part, _is_backward(), torch.is_grad_enabled()
@@ -124,7 +147,8 @@ class WeightPrefetcher:
             self._advance()
         if part in self._arriving:
             self._advance()
-        if self._held[part].nbytes <= self._room:
+        is_wanted = self._repeats is None or self._repeats.add(part)
+        if is_wanted and self._held[part].nbytes <= self._room:
             self._resident[part] = self._held[part]
             self._room -= self._held[part].nbytes
         return self._held[part]

@@ -66,11 +66,10 @@ def _generate(generate: Original, /, *arguments: object, **keywords: object) -> 
     """Wraps `generate`, which reads every sharded weight once for each token."""
     from teson.launch import current
 
-    if not (current.has_runner() and process.is_main_thread()):
+    runner = current.runner() if current.has_runner() and process.is_main_thread() else None
+    if not (runner and runner.sharding) or runner.workers.split_degree > 1:
         return generate(*arguments, **keywords)
-    runner = current.runner()
-    assert runner.sharding is not None
-    with runner.sharding.generating(runner.workers.device, runner.workers.split_degree > 1):
+    with runner.sharding.generating(runner.workers.device):
         return generate(*arguments, **keywords)
 
 

@@ -65,9 +65,10 @@ def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
 
 
 def _forward(self: torch.nn.Linear, input: Tensor) -> Tensor:
-    if torch.compiler.is_compiling() or _running is None or not _is_ordinary_call(input):
-        return functional.linear(input, self.weight, self.bias)
-    return _running.linear(input, self.weight, self.bias)
+    if not torch.jit.is_scripting():  # TorchScript compiles only the last line.
+        if not torch.compiler.is_compiling() and _running and _is_ordinary_call(input):
+            return _running.linear(input, self.weight, self.bias)
+    return functional.linear(input, self.weight, self.bias)
 
 
 def _scale(weight: ShardedTensor, other: Any) -> Tensor:

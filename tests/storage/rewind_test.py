@@ -101,7 +101,7 @@ def test_a_refused_rewind_changes_nothing(case):
 
     before = state()
     for setting, rewind, words in (
-        (LOWER, 3, "choose one of 4"),
+        (LOWER, 3, "choose among the steps 4"),
         (LOWER, "4x", "a checkpoint's step or latest"),
         ("train.steps=3", 4, "nothing is left to train"),
         ("train.seed=2", 4, "train.seed"),

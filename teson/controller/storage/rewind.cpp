@@ -179,7 +179,7 @@ class Rewinder {
       steps.insert(entry.id.step);
     }
     return fail(ErrorKind::invalid,
-                "there is no checkpoint of step {}; choose one of {} (checkpoint.keep "
+                "there is no checkpoint of step {}; choose among the steps {} (checkpoint.keep "
                 "says how many stay)",
                 wanted, fmt::join(steps, ", "));
   }

@@ -27,7 +27,7 @@ def decode(data: bytes | memoryview) -> Receipt | None:
     found = codec.decode(memoryview(data)) if data else None
     if found is None:
         return None
-    if isinstance(found, Outcome):  # Release 0.5 kept no more.
+    if isinstance(found, Outcome):  # Release 0.6 kept no more.
         return Receipt(found, None, None, [])
     if not isinstance(found, dict) or list(found) != list(Receipt._fields):
         raise Refusal("the journal has a record of an unknown form; use the release that wrote it")

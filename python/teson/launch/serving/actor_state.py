@@ -149,7 +149,7 @@ class ActorState(UncomparedState):
         }
 
     def earlier_form(self, saved: StateDict) -> object:
-        """Release 0.5 saved a tree of attributes, whose tensors the registry fills in place."""
+        """Release 0.6 saved a tree of attributes, whose tensors the registry fills in place."""
         if "graph" in saved:
             return None
         return {"attributes": attributes_of(self.instance, lambda _: False)}

@@ -30,8 +30,8 @@ std::span<const Option> options() {
       {"audit-groups", "on", "on|off", "on or off",
        "With --replicas, compare the groups' weights after each commit. off is for an algorithm "
        "whose groups differ even then"},
-      {"nproc-per-node", "1", "[1-9][0-9]{0,3}|gpu|xpu|cpu|auto", "a number, gpu, xpu, cpu or auto",
-       "Ranks on each node"},
+      {"nproc-per-node", "1", "[1-9][0-9]{0,3}|gpu|xpu|cpu|auto",
+       "a positive number, gpu, xpu, cpu or auto", "Ranks on each node"},
       {"max-restarts", "100", number, "a number", "Restarts after failures"},
       {"resume", "", any, "",
        "Arguments to add once the script has saved. A pattern in braces stands for the newest "

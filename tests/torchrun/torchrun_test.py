@@ -113,7 +113,7 @@ def test_what_is_not_supported_is_refused_by_name(case):
         "--replicas=2 --set=cluster.min_replicas=3": "at most --replicas",
         "--numa_binding=node": "does not support --numa-binding",
         "--rdzv-backend=etcd": "etcd is not supported",
-        "--nproc-per-node=many": "expected a number, gpu",
+        "--nproc-per-node=many": "expected a positive number, gpu",
         "--master=1": "--master is ambiguous",
         "--set=train.seed=2": "does not support this key",
         "--resume='": "--resume: No closing quotation",

@@ -138,8 +138,9 @@ ExitStatus run_doctor(const std::string& folder) {
     for (const std::string& line : cluster::describe_fabric({}))
       checkup.show("fabric", line);
     // It imports torch, which can take minutes on a shared file system.
-    checkup.show("triton", cluster::output_of(data::python_command("teson.common.triton_check"), "",
-                                              now() + 5 * doctor_answer_max));
+    checkup.show("triton",
+                 cluster::output_of(data::python_command("teson.common.checks.triton_check"), "",
+                                    now() + 5 * doctor_answer_max));
   }
   check_limits(checkup);
   checkup.show("storage", try_storage(folder));

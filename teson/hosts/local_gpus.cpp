@@ -70,7 +70,7 @@ bool has_gpu_driver() {
 
 // It runs as a file, since the package's parent may hold another torch than the script's.
 std::string gpu_check_script() {
-  return data::python_package_parent() / "teson/common/gpu_check.py";
+  return data::python_package_parent() / "teson/common/checks/gpu_check.py";
 }
 
 Result<std::string> describe_gpus(const std::string& python) {

@@ -14,7 +14,7 @@ namespace teson::cluster::torchrun {
 
 /// Finds the faulty hosts of a failed or slow job when the ranks' reports name none. Each node
 /// tests its own GPUs, and then the nodes test their links in pairs
-/// (python/teson/common/link_check.py). A host that fails where other hosts pass is marked
+/// (python/teson/common/checks/link_check.py). A host that fails where other hosts pass is marked
 /// unhealthy. A test counts as hung after two minutes on one host. A pair gets 20 s, plus five
 /// times what its hosts needed alone.
 class Diagnosis {

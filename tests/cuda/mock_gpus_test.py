@@ -337,7 +337,7 @@ def test_rocm_has_our_functions_and_compiles_our_kernels():
 
 
 def test_a_scripts_own_torch_admits_the_gpus():
-    command = [PYTHON, SOURCE / "python/teson/common/gpu_check.py"]
+    command = [PYTHON, SOURCE / "python/teson/common/checks/gpu_check.py"]
     assert subprocess.check_output(command, env=environment(gpus=2)) == b"admission: healthy\n"
 
 

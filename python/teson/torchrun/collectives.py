@@ -21,7 +21,7 @@ _GPU_BACKENDS = {"nccl", "nccl2", "nccl-lazy"}
 _SILENT_BACKEND = "fake"  # It never communicates.
 _RECORDER_SECONDS = 30
 _DEFAULT_PORT = 29500
-_TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/link_check.py
+_TEST_BYTES = 8 << 30  # ample for the CUDA context and the buffers of common/checks/link_check.py
 _DEFAULT_TIMEOUT_SECONDS = (600, 1800)  # the defaults of NCCL, and of gloo and most frameworks
 # Older recorders show a barrier as an all-reduce of one element.
 _BARRIER_SIZES: tuple[list[list[int]], ...] = ([], [[1]])

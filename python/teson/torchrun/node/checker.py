@@ -1,4 +1,4 @@
-"""Runs common/link_check.py as the node's ranks were set up, and relays its tests."""
+"""Runs common/checks/link_check.py as the node's ranks were set up, and relays its tests."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class Checker:
             raise ValueError("no rank has imported torch")
         if is_live and not all(each.has_room for each in setups):
             raise ValueError("its GPUs have no memory to spare while it trains")
-        program = Path(__file__).parents[2] / "common/link_check.py"
+        program = Path(__file__).parents[2] / "common/checks/link_check.py"
         mark = {NODE_VARIABLE: socket_prefix(self._session) + self._mark}
         ours, theirs = socket.socketpair()
         with ours, theirs:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import sys
 
-from .problems import words_of
+from teson.common.problems import words_of
 
 
 def _kernel(number):  # type: ignore[no-untyped-def]

@@ -1,0 +1,1 @@
+"""Programs that test a host, each in a process of its own."""

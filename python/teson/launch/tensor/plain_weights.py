@@ -65,7 +65,8 @@ def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
 
 
 def _forward(self: torch.nn.Linear, input: Tensor) -> Tensor:
-    if not torch.jit.is_scripting():  # TorchScript compiles only the last line.
+    # TorchScript compiles only the last line.
+    if not torch.jit.is_scripting():  # type: ignore[attr-defined]
         if not torch.compiler.is_compiling() and _running and _is_ordinary_call(input):
             return _running.linear(input, self.weight, self.bias)
     return functional.linear(input, self.weight, self.bias)

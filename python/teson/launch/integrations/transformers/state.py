@@ -11,7 +11,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from accelerate.data_loader import (  # type: ignore[import-untyped]
+    DataLoaderDispatcher,
+    DataLoaderShard,
+)
 
 from teson.common.encoding.names import stored_as
 from teson.launch import NamedObjects, StateDict, current

@@ -33,7 +33,7 @@ fs::path python_package_parent() {
   // For a running program that is not ours, such as Python itself.
   if (const char* set = std::getenv("TESON_PACKAGE_PARENT")) return set;
   const fs::path root = installation();
-  return file_exists(root / "prepare") ? root.parent_path() : root / "python";
+  return file_exists(root / "__init__.py") ? root.parent_path() : root / "python";
 }
 
 std::string choose_python(const std::string& named) {

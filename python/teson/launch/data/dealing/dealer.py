@@ -87,9 +87,10 @@ class Dealer:
         `site` names the loader's use in the script. An evaluation has no `step_size`. A loader that
         `is_seeded` seeds its batches itself, and comes with its `epoch`. The collator may read the
         `others`."""
-        may_deal = self._runner.may_deal()
-        obstacle = obstacle_of(loader, step_size, self._runner.script.deals_subclasses)
-        if obstacle or not may_deal:
+        if not self._runner.may_deal():
+            yield from loader
+            return
+        if obstacle := obstacle_of(loader, step_size, self._runner.script.deals_subclasses):
             self.explain(obstacle, of_evaluation=not step_size)
             yield from loader
             return

@@ -3,10 +3,13 @@
 import ctypes
 import http.client
 import socket
+import subprocess
+import sys
 import threading
 
 import pytest
 from harness import SOURCE, wait_until
+from interpreter import PACKAGE
 
 from teson.program import LIBRARY
 from teson.torchrun import deadlock
@@ -46,6 +49,27 @@ def test_a_rank_is_judged_as_the_table_says(verdict, kernel, frames, other_frame
     meeting.wait()
     other.join()
     assert found == verdict
+
+
+def test_a_rank_that_exits_can_be_judged():
+    """While Python exits, the main thread may be in native code, with no frame below it."""
+    script = """
+import atexit, os, sys, threading, time
+from teson.torchrun import deadlock
+
+def judge():
+    while threading.main_thread().ident in sys._current_frames():
+        time.sleep(0.01)
+    try:
+        print(deadlock.awaits_data(), deadlock.is_in_pass(), flush=True)
+    finally:
+        os._exit(0)
+
+threading.Thread(target=judge, daemon=True).start()
+atexit.register(time.sleep, 600)
+"""
+    answers = subprocess.check_output([sys.executable, "-c", script], cwd=PACKAGE, text=True)
+    assert answers == "False False\n"
 
 
 def test_a_workers_stack_says_whether_a_thread_waits_for_a_server():

@@ -50,7 +50,8 @@ def _frames_of(innermost: Iterable[FrameType]) -> set[Frame]:
 
 
 def _main_frames() -> set[Frame]:
-    return _frames_of([sys._current_frames()[threading.main_thread().ident or 0]])
+    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
+    return _frames_of([innermost]) if innermost else set()  # It has none while Python exits.
 
 
 def _has_any(frames: set[Frame], patterns: Iterable[Frame]) -> bool:

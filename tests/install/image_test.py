@@ -87,9 +87,9 @@ def test_its_environment_is_on_the_path(pod):
     said = pod.run("teson", "torchrun", "--standalone", "--no-python", "bash", "run.sh")
     assert "tensor(3.)" in said, said
 
-    tested = re.findall(
-        r"\b(?:transformers|peft|trl)==[\d.]+", (SOURCE / "tools/setup").read_text()
-    )
+    pin = r"\b(?:transformers|peft|trl)==[\d.]+"
+    installs = re.findall(r"install_tools .*", (SOURCE / "tools/setup").read_text())
+    tested = re.findall(pin, "\n".join(installs))
     assert len(tested) == 3 and set(tested) <= set(pod.run("pip", "freeze").split())
     assert "No broken requirements" in pod.run("pip", "check")
     pod.run("/opt/teson/bin/teson", "doctor")

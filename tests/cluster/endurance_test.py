@@ -177,9 +177,9 @@ def test_many_faults_change_no_bit_and_leak_nothing(case):
     samples, order, done = collections.defaultdict(list), random.Random(0), 0
     with s3.serve(case.folder) as store, contextlib.ExitStack() as stack:
         options += [f"--env={name}" for name in store.environment]
-        run = launching.start(
-            case, "run", ["train.py"], 3, sets=sets, options=options, env=store.environment
-        )
+        # With an arena for each thread, malloc takes most of the run to reach its peak in all.
+        env = store.environment | {"MALLOC_ARENA_MAX": "1"}
+        run = launching.start(case, "run", ["train.py"], 3, sets=sets, options=options, env=env)
         join = stack.enter_context(agents_of(run))
         faults = Faults(run, store, lambda host: join(host, ["env", "-C", case.folder]))
         for host in HOSTS:

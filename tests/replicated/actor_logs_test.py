@@ -7,6 +7,7 @@ import pathlib
 import signal
 
 import pytest
+from harness import wait_until
 from learners import Learner, call, kill_job
 
 from teson.actor import endpoint
@@ -64,9 +65,14 @@ def test_each_line_is_written_once(case, spawn):
     actor = spawn(Logging, folder, replicas=2, sets=["cluster.min_replicas=2"])
     call(actor.write, 0)
     call(actor.write, 1)
+    leader = call(actor.leader)
     kill_job(case)
+    # If the dying leader began the next call, that call could repeat its lines.
+    wait_until(lambda: not os.path.exists(f"/proc/{leader}/exe"), 60, lambda: "the leader lives on")
     call(actor.write, 2)
     call(actor.write, 3, victim=call(actor.leader))
     call(actor.write, 4)
     actor.stop().get()
     assert contents(case.folder / "replicated") == contents(case.folder / "plain")
+    said = "".join(log.read_text() for log in case.folder.glob("run/logs/worker-*.log"))
+    assert "each line is written several times" not in said, said

@@ -26,6 +26,11 @@ class Appends:
         if event.change == Change.AMEND and is_scripts_call():
             self._sizes.setdefault(event.path, _size_of(event.path))
 
+    def forget(self, path: str) -> None:
+        """Drops a file to which only the leader will write, until the script opens it again."""
+        self._sizes.pop(path, None)
+        self._offsets = {key: offset for key, offset in self._offsets.items() if key[1] != path}
+
     def end_stretch(self) -> list[str]:
         """Returns the paths that have grown since the last call."""
         opened = self._sizes

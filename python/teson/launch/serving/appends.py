@@ -16,6 +16,7 @@ from typing import IO, Any, NamedTuple
 
 from teson.common.file_events import muted
 from teson.launch.compat import Original
+from teson.launch.files import appends as unguarded_appends
 from teson.launch.files.interception import intercepting, paths_in
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -140,6 +141,7 @@ class Appends:
         if stream.readable() or not stat.S_ISREG(status.st_mode) or not status.st_nlink:
             return False
         self._logs[stream] = _Log(_path_of(descriptor), os.O_WRONLY | flags & os.O_APPEND)
+        unguarded_appends.current.forget(self._logs[stream].path)
         return True
 
     def _open_logs(self) -> list[IO[Any]]:

@@ -132,9 +132,13 @@ class Activity:
         doing = Doing.NOTHING if spins else Doing.of_wait(kernel_function)
         return Doing.WORK if doing == Doing.WORK or self._others_work(spins) else doing
 
+    def restart_window(self) -> None:
+        """Leaves out the work since the last window. Another thread may call this."""
+        self._last = None
+
     def _others_work(self, spins: bool = False) -> bool:
         before = self._last = self._last or _measure(self._pid)
         if time.monotonic() >= before.time + self._window_seconds:
-            self._last = _measure(self._pid)
-            self._has_worked = _has_worked(before, self._last, spins)
+            now = self._last = _measure(self._pid)
+            self._has_worked = _has_worked(before, now, spins)
         return self._has_worked

@@ -147,10 +147,12 @@ class Python:
     def ask_for_native_stack(self, order: messages.DumpStacks) -> None:
         self._frames = [line for line in self._read_frames() if line.startswith("  ")]
         if self._frames and self.claim:  # Until it imports torch, a process takes no orders.
+            self._activity.restart_window()  # No window may end while the rank reads symbols.
             self.channel.send(order)
 
     def read_stack(self, deadline: float) -> str:
         lines = self._frames and self._frames + self._read_frames(deadline if self.claim else 0)
+        self._activity.restart_window()  # That work was Tesón's, and no sign of progress.
         text = "".join(f"{at.strip()}\n" for at in lines if at and not _OUR_FRAME.search(at))
         self.launched.errors.write(text.encode(), is_shown=False)
         return text or "no stack: the process is stopped, or blocked in the kernel"

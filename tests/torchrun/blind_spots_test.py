@@ -59,3 +59,22 @@ def test_names_are_checked_without_imports(tmp_path, monkeypatch):
     assert not lost("lib_x.deep.part", "_kept")
     assert "has no lib_x.deep.part._gone," in lost("lib_x.deep.part", "_kept _gone", "1.9")[0]
     assert not lost("lib_x.deep.part", "_gone", since="1.11")
+
+
+class Layer:
+    """Like the models and layers of transformers, it uses no attribute in a plain method."""
+
+    @property
+    def loss(self):
+        return self._loss
+
+    def __init_subclass__(cls):
+        cls.forward = lambda self: self._checkpoint()
+
+
+def test_an_attribute_is_found_in_a_property_or_a_nested_function():
+    def lacks(names):
+        return Dependency("x", "1", {f"{__name__}:Layer": names}).first_missing()
+
+    assert not lacks("self._loss self._checkpoint")
+    assert lacks("self._loss self._gone") == f"{__name__}.Layer._gone"

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple
 
 # This is a library's own function, as a wrapper gets it. Its signature varies between versions, so
@@ -189,11 +190,26 @@ def _exists(module: str) -> bool:
     return any((each / name).is_dir() or any(each.glob(f"{name}.*")) for each in folders)
 
 
+def _code_in(member: object) -> Iterator[CodeType]:
+    """Yields the code of a member of a class, and that of the functions nested in the member."""
+    if isinstance(member, CodeType):
+        yield member
+        for constant in member.co_consts:
+            yield from _code_in(constant)
+    elif isinstance(member, property):
+        yield from _code_in(member.fget)
+        yield from _code_in(member.fset)
+    elif isinstance(member, classmethod):
+        yield from _code_in(member.__func__)
+    elif inspect.isfunction(member):
+        yield from _code_in(inspect.unwrap(member).__code__)
+
+
 def _has(owner: Any, name: str) -> bool:
     """Whether `owner` has a declared name. A missing attribute raises AttributeError."""
     if name.startswith("self."):  # Some method of the class must use it.
         members = (each for cls in owner.__mro__ for each in vars(cls).values())
-        codes = (inspect.unwrap(each).__code__ for each in members if inspect.isfunction(each))
+        codes = (code for each in members for code in _code_in(each))
         attribute = name.removeprefix("self.")
         return any(attribute in (*code.co_names, *code.co_consts) for code in codes)
     name, _, parameter = name.rstrip(")").partition("(")

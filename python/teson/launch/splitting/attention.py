@@ -46,6 +46,7 @@ running: Sequence | None = None  # that of the running block, if the block is sp
 @functools.cache
 def adapt() -> None:
     """Lets every attention function of transformers recognize the call of a split block."""
+    SPLIT_MODELS.check()
     path = "transformers.modeling_utils:AttentionInterface.get_interface"
     find = SPLIT_MODELS.original(path)
 

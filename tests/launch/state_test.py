@@ -129,7 +129,7 @@ def test_a_trainer_without_a_declared_method_is_refused(case):
 
 @pytest.mark.soak
 def test_trainers_of_the_oldest_transformers_restart(case):
-    pins = "transformers==5.3.0 datasets==4.6.1 huggingface_hub==1.7.1 tokenizers==0.22.2"
+    pins = "transformers==5.3.0 datasets==4.6.1 huggingface_hub==1.20.0 tokenizers==0.22.2"
     others = "peft==0.18.1 accelerate==1.13.0 httpx httpcore"
     plain(case, f"-m pip install --no-deps --no-compile --target=old {pins} {others}".split())
     env = {"PYTHONPATH": f"{case.folder}/old:{PACKAGE}"}

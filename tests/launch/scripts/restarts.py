@@ -28,7 +28,7 @@ STATE = pathlib.Path("state")
 
 class FileProcess:
     replayed_step, is_first_worker, started = None, True, 0
-    is_following = False
+    is_following = has_peers = False
     shards = split_degree = 1
 
     def __init__(self):

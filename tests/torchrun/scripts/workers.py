@@ -3,6 +3,7 @@
 It saves only on request. While the file `slow` exists, steps are slow and it does not end.
 """
 
+import multiprocessing
 import os
 import sys
 import time
@@ -23,6 +24,8 @@ import teson
 
 kind, out, *words = sys.argv[1:]
 method = words[0] if words else "fork"
+if "slow_imports" in words:
+    multiprocessing.set_forkserver_preload([])  # Otherwise only the server imports this script.
 STEPS = int(os.environ.get("STEPS", 100_000))
 EPOCH = 8
 

@@ -68,7 +68,7 @@ def test_torchrun_with_ps_ctrl_c_and_a_second_session(case):
     words = ["timed.py", "step=0.3", "hang=13", "crash=2"]
     run = torchrunning.start(case, *words)
     run.wait_step(12)
-    wait_until((case.folder / "hang").exists, 60, run.text)
+    wait_until(lambda: "hang" in (case.folder / "diary").read_text(), 60, run.text)
     assert re.match(
         r"step 12, \d+ s ago; newest checkpoint: step 8\n"
         r"a failure would cost a restart and 4 steps\n\nhost ",

@@ -59,10 +59,15 @@ def wait_for(run, part):
 
 @pytest.mark.soak
 def test_a_resume_names_what_differs_on_another_layout(case):
-    for mode, layout in (("items", {"replicas": 2}), ("gradient", {"sets": ["cluster.shards=2"]})):
+    """Items are compared before the session's first step, and the gradient after that step."""
+    for mode, layout, status in (
+        ("items", {"replicas": 2}, 2),
+        ("gradient", {"sets": ["cluster.shards=2"]}, 1),
+    ):
         launch(case, mode, [SCRIPT, mode], options=["--steps=6"], **layout)
-        text = launch(case, mode, [SCRIPT, mode], status=2).text()
-        assert f"step 7 differs in the {mode} from" in text, text
+        run = launch(case, mode, [SCRIPT, mode], status=status)
+        assert f"step 7 differs in the {mode} from" in run.text(), run.text()
+        assert [int(path.name[-4:]) for path in run.folder.glob("checkpoints/inc-*")] == [6]
 
 
 @pytest.mark.soak

@@ -14,17 +14,17 @@ from pathlib import Path
 import torch
 
 SETTINGS = {name: float(value) for name, value in (each.split("=") for each in sys.argv[1:])}
+# After a rollback, `teson launch` undoes the changes to files, except to those that stay open.
+DIARY = open("diary", "a")  # noqa: SIM115
 
 
 def note(what):
-    with open("diary", "a") as diary:
-        print(time.time(), what, file=diary)
+    print(time.time(), what, file=DIARY, flush=True)
 
 
 def is_due(fault, step):
-    if SETTINGS.get(fault) != step or Path(fault).exists():
+    if SETTINGS.get(fault) != step or fault in Path("diary").read_text().split():
         return False
-    Path(fault).touch()
     note(fault)
     return True
 

@@ -177,6 +177,7 @@ def test_a_spare_pod_replaces_a_lost_one(case):
 
 
 def test_torchtitan_loses_a_process_and_then_a_host_under_slurm(case):
+    needs("torchft")
     write_titans_data(case)
     variables = {name: str(value) for name, value in needs("torchtitan").items()}
     variables |= {"RUST_LOG": "error", "HF_HUB_OFFLINE": "1"}

@@ -1,8 +1,10 @@
 """A preemption signals every process, and the workers of data loaders live until the save."""
 
+import contextlib
 import os
 import re
 import signal
+from pathlib import Path
 
 import pytest
 from chain import events
@@ -73,6 +75,13 @@ def test_children_of_a_new_python_die_of_sigterm_as_under_torchrun(case, method)
     assert re.findall("ended: .*", ours) == re.findall("ended: .*", theirs)
 
 
+def is_data_worker(pid):
+    """Its command depends on the start method, which is `forkserver` since Python 3.14."""
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text() == "pt_data_worker\n"
+    return False
+
+
 @pytest.mark.soak
 @pytest.mark.waits
 @pytest.mark.parametrize("kind", ["loop", "trainer"])
@@ -99,8 +108,8 @@ def test_a_preemption_by_slurm_loses_no_step(case, kind):
         submit = ["sbatch", f"--chdir={case.folder}", *options, case.folder / "job.sh"]
         slurm.run(*submit)
         run.wait_step(5, 300)
-        rank_and_workers = ("n2", os.path.basename(PYTHON), "-u", str(script))
-        wait_until(lambda: len(slurm.processes(*rank_and_workers)) == 3, 60, run.text)
+        pythons = ("n2", os.path.basename(PYTHON))
+        wait_until(lambda: sum(map(is_data_worker, slurm.processes(*pythons))) == 2, 60, run.text)
         done = run.step()
         urgent = ["--partition=urgent", "--exclusive", "--nodes=2", "--output=/dev/null"]
         slurm.run("sbatch", *urgent, "--wrap=true")

@@ -1,5 +1,6 @@
 """What a restart restores, and what it costs. The arguments name the checks to run."""
 
+import argparse
 import gzip
 import http.server
 import importlib.util
@@ -599,6 +600,14 @@ def trainers():
     assert "'out/checkpoint-4', is gone" in (text := session(folder, [TRAINER, "best"])), text
     pathlib.Path("out/checkpoint-4/optimizer.pt").unlink()
     assert "has no optimizer state" in (text := session(".", [TRAINER, "resumes"])), text
+
+
+def names_of_a_split():
+    """Older releases of transformers use one of the names only in the method that bf16 patches."""
+    from teson.launch.integrations.transformers.mixed_precision import bf16_activations
+
+    with bf16_activations(argparse.Namespace(_teson_translated=1, bf16=1, torch_compile=0)):
+        compat.SPLIT_MODELS.check()
 
 
 def missing_names():

@@ -8,6 +8,7 @@ embeddings, such as a soft prompt.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -29,6 +30,7 @@ def bf16_activations(args: Any) -> Iterator[None]:
         return
     original = BLOCKS.original(_CALL)
 
+    @functools.wraps(original)
     def call(block: torch.nn.Module, *inputs: Any, **keywords: Any) -> Any:
         if inputs and not torch.compiler.is_compiling():
             inputs = _rounded(inputs[0]), *inputs[1:]

@@ -22,7 +22,8 @@ FILL = f"memory = b'x' * {MEMORY_BYTES}"
 ORPHANS = """
 import os, pathlib, signal, subprocess
 restarts = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
-if restarts == 5:  # Ten failures without a new step would end the run.
+# Ten failures without a new step would end the run, and so would a last attempt without steps.
+if restarts in (5, 10):
     import torch
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
@@ -141,9 +142,8 @@ def test_torchrun_reports_a_rank_over_the_memory_limit(pod):
 
 def test_launch_reports_a_worker_over_the_memory_limit(pod):
     loop = (SOURCE / "examples/launch/own_loop.py").read_text().replace("1001", "21")
-    once = (
-        f"    if step == 10 and not os.path.exists('filled'):\n        os.mkdir('filled'); {FILL}"
-    )
+    mark = "os.system('mkdir filled')"  # A rollback would undo the script's own `os.mkdir`.
+    once = f"    if step == 10 and not os.path.exists('filled'):\n        {mark}; {FILL}"
     (pod.data / "train.py").write_text(f"import os\n{loop}{once}\n")
     said = pod.run("teson", "launch", "--replicas=1", "train.py")
     assert "probably an OOM kill" in said, said

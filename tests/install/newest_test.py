@@ -9,6 +9,7 @@ import math
 import re
 import shlex
 import shutil
+import sys
 
 import newest
 import pytest
@@ -28,6 +29,7 @@ TRAINERS = ("trl", "peft", "torchdata", "tensorboard")
 TORCHRUN = ["python", "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
 WAITING = "--set=cluster.min_replicas=2"
 ALONE = "--set=cluster.replicas=1"
+HAS_TORCHFT = sys.version_info < (3, 14)
 
 
 def summary(user, name):
@@ -65,7 +67,7 @@ def test_each_install_command_of_the_manual(case):
                 "builder", "pip install scikit-build-core", newest.for_train()
             )
             assert re.search("Would install.* teson-", builder.shell(f"{command} --dry-run -I"))
-        else:
+        elif HAS_TORCHFT or not wanted[0].startswith("torchft"):
             name = re.match(r"\w+", wanted[0])[0]
             environment = newest.Environment(name, command, newest.for_scripts())
             User(case, environment).run("python", "-c", f"import {name}")
@@ -186,6 +188,7 @@ def test_a_library_resumes_under_torchrun(case, name, libraries):
         assert weights(said) == weights(user.run(*TORCHRUN, *script, "plain", **variables))
 
 
+@pytest.mark.skipif(not HAS_TORCHFT, reason="torchft has no build for this Python")
 def test_torchft_groups_survive_a_kill(case):
     user = User(case, newest.for_torchft())
     for order in ("die1", "last150"):

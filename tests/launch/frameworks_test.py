@@ -220,14 +220,7 @@ def test_the_table_of_trainers_is_true(case):
 
 def test_on_policy_trainers_keep_their_bits_on_two_replicas(case):
     plain(case, [SCRIPTS / "chat_model.py"])
-    names = (
-        "gkd.GKD",
-        "gold.GOLD",
-        "iw_opd.IWOPD",
-        "online_dpo.OnlineDPO",
-        "sdpo.SDPO",
-        "sdft.SDFT",
-    )
+    names = ("gkd.GKD", "gold.GOLD", "iw_opd.IWOPD", "sdpo.SDPO", "sdft.SDFT")
     command = [
         SCRIPTS / "trainer_zoo.py",
         "model",

@@ -131,7 +131,9 @@ def test_compiled_functions_do_what_they_do_under_plain_python(case):
     plain(case, [SCRIPTS / "compiled_functions.py", "alone.json"])
     command = [SCRIPTS / "compiled_functions.py", "out.json"]
     launch(case, "run", command, options=TWO, sets=["cluster.restarts_max=0"])
-    assert (case.folder / "out.json").read_text() == (case.folder / "alone.json").read_text()
+    ours, alone = ((case.folder / name).read_text() for name in ("out.json", "alone.json"))
+    found, expected = json.loads(ours), json.loads(alone)
+    assert ours == alone, [name for name in expected if found[name] != expected[name]]
 
 
 @pytest.mark.cold  # Tesón configures Inductor before it is imported.

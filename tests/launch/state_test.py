@@ -133,7 +133,8 @@ def test_trainers_of_the_oldest_transformers_restart(case):
     others = "peft==0.18.1 accelerate==1.13.0 httpx httpcore"
     plain(case, f"-m pip install --no-deps --no-compile --target=old {pins} {others}".split())
     env = {"PYTHONPATH": f"{case.folder}/old:{PACKAGE}"}
-    plain(case, [SCRIPTS / "restart_checks.py", "trainers", "names_of_a_split"], env=env)
+    # Since its release 5.3, datasets clears a stream's starting state by itself.
+    plain(case, [SCRIPTS / "restart_checks.py", "streams", "trainers", "names_of_a_split"], env=env)
 
 
 @pytest.mark.soak

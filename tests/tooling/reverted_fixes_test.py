@@ -43,7 +43,7 @@ BUGS = {
         file="launch/data/streams.py",
         fixed="load_state(stream, {})",
         reverted="pass",
-        test=f"{RESTARTS}[streams]",
+        test="launch/state_test.py::test_trainers_of_the_oldest_transformers_restart",
         symptom=r'count\("STOPPED"\) == len',  # The shortened run ends before its second stop.
     ),
     "8b06191c-state_of_a_skipped_pass": Bug(
@@ -86,7 +86,7 @@ BUGS = {
         fixed="_has(graph, _UNCOUNTED_WRITES)",
         reverted="False",
         test=COMPILED,
-        symptom="assert .*TorchSc.* == ",
+        symptom=r"AssertionError: \['rebinding'\]",
     ),
     "3dbf5580-changed_saved_tensor": Bug(
         file="launch/tensor/sharded_compile.py",

@@ -19,8 +19,9 @@ done
   {
     nm -Du "$torch"/lib/lib{c10_cuda,torch_cuda,torch_python}.so | sed 's/.* //; s/@.*//' |
       grep -E '^(cuda[A-Z]|cublas)' | grep -vE 'GetError|GetVersion'
-    printf '%s\n' {cudnn,cufft,cusparse,cusolverDn}Create cuModule{LoadData,GetFunction} cuLaunchKernel
+    printf '%s\n' {cudnn,cufft,cusparse,cusolverDn}Create cuModule{LoadData,GetFunction,Unload} cuLaunchKernel
     printf '%s\n' cuCtx{Get,Set}Limit cuDriverGetVersion cuFuncSet{Attribute,CacheConfig} cu{Func,Pointer}GetAttribute
+    printf '%s\n' cuCtxGetDevice cuStreamIsCapturing
   } | sort -u | while read -r name; do
     case $name in
       cublas*[gG]em[mv]* | cublas*[dD]ot* | cublasLtMatmul) body=product ;;

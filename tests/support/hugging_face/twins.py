@@ -56,11 +56,14 @@ REMAINING = {
     ),
     "the record switches thinking off, and TRL's other twins mask the reasoning then": (
         r"nemotron.*reasoning, thinking off: TRL learns: '<think>.*</think>'"
+        r"|lfm3, .*reasoning, thinking off: TRL learns: 'thought\d</think>'"
     ),
     "the twin writes another text than the model's template": (
         r"qwen3.*: '' becomes '<think>.*</think>\\n\\n'"
         r"|gemma4_v(7|8|9|10), .*: '' becomes '<\|channel>thought\\n<channel\|>'"
         r"|deepseekv3_v[56], .*thinking on: '</think>' becomes '<think>'"
+        r"|minicpmv4_7, .*reasoning.*: '' becomes 'thought1'"
+        r"|minicpmv4_7, earlier reasoning, thinking on: TRL learns: '\\n'"
         r"|olmo3_instruct.*: ('<\|endoftext\|>' becomes '<\|im_end\|>'|'' becomes '\\n')"
     ),
 }

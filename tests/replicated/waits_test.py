@@ -74,11 +74,13 @@ def test_a_drain_without_a_spare_is_cancelled_and_a_lost_host_fails_the_calls(ca
         assert "run the program again with --spares" in error
 
         program.do("program.learner.stop().get()")  # Until its job has ended, it holds the run_dir.
-        program.do(
-            "program.spawn(teson.actor.this_host()); program.learner.update.call_one().get()"
-        )
+        program.do("program.spawn(teson.actor.this_host())")
+        program.assert_trained(2)  # The failed call has had no effect.
+        program.do("program.learner.add.call_one(2, rollouts(2)).get()")
+        program.do("program.learner.update.call_one().get()")
         program.assert_trained(3)
-        assert program.end().count("lacks a host") == 1
+        text = program.end()
+        assert text.count("lacks a host") == text.count("Such calls are left out") == 1, text
 
 
 def test_a_stop_ends_although_the_only_host_has_failed_its_admission(case):

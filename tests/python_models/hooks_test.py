@@ -140,13 +140,16 @@ def test_ranks_read_their_ranges_of_pretrained_weights(case):
 
 @pytest.mark.soak
 @pytest.mark.cold
-def test_the_training_state_is_over_twice_the_peak_of_any_worker(case):
+def test_a_worker_never_holds_more_than_its_share_of_the_training_state(case):
+    """A tiny model shows what Python and torch take, which depends on torch's build."""
     sets = ["train.steps=1", "optimizer.warmup_steps=0", "batch.microbatches=1"]
-    run = train(case, job("large", shards=4) + sets, apart=True)
-    # Weights, gradients and two moments in fp32.
-    state, peaks = 16 * 56 * 2 * 1024 * 2048, run.summary()["memory_peaks"]
-    print(f"peaks {peaks} with {state} bytes of state")
-    assert state > 2 * max(peaks), (state, peaks)
+    tiny, large = (
+        max(train(case, job(name, shards=4) + sets, apart=True).summary()["memory_peaks"])
+        for name in ("Stack", "large")
+    )
+    share = 20 * (56 * 2 * 1024 * 2048) // 4  # 20 bytes a parameter, as in docs/reference/plan.md
+    print(f"peaks of {tiny} and {large} bytes, with a share of {share}")
+    assert large - tiny < 1.1 * share, (tiny, large, share)
 
 
 @pytest.mark.soak

@@ -239,11 +239,14 @@ TlsTunnel::Moved TlsTunnel::judge(int result) {
   return Moved::ended;
 }
 
-std::string TlsTunnel::reason_of_failure() {
+std::string TlsTunnel::reason_of_failure() const {
+  constexpr const char* secret_differs = "secret differs; give both ends the job's secret";
   switch (ERR_GET_REASON(ERR_peek_error())) {
     case SSL_R_BINDER_DOES_NOT_VERIFY:
     case SSL_R_SSLV3_ALERT_ILLEGAL_PARAMETER:  // what the other end says to the same
-      return "secret differs; give both ends the job's secret";
+      return secret_differs;
+    case SSL_R_TLSV1_ALERT_DECRYPT_ERROR:  // A newer OpenSSL says this instead.
+      return SSL_get_app_data(ssl_.get()) != nullptr ? secret_differs : openssl_errors();
     case SSL_R_WRONG_VERSION_NUMBER:
       return "the peer speaks no TLS: it lacks the secret or TESON_TLS_CERT, "
              "or it is no program of Tesón";

@@ -81,7 +81,7 @@ class TlsTunnel {
   Moved write_encrypted();
   /// What the result of an SSL call means for the poll, and for the connection.
   Moved judge(int result);
-  static std::string reason_of_failure();
+  std::string reason_of_failure() const;
   void tell(const Result<void>& result);
 
   SslPtr ssl_;

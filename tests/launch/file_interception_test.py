@@ -8,6 +8,7 @@ import os
 import pathlib
 import shutil
 import tempfile
+import types
 
 import numpy
 import pytest
@@ -146,3 +147,12 @@ def test_a_listener_does_not_keep_the_scripts_files_from_being_flushed(case):
     )
     plain(case, ["a.py"])
     assert (case.folder / "log").read_text() == "x"
+
+
+def test_the_first_version_of_landlock_counts_as_none(runtime, monkeypatch):
+    """That version denies renames between writable folders, with which Triton fills its cache."""
+    landlock = runtime("landlock")
+    for reported, expected in ((-1, 0), (1, 0), (2, 2), (6, 6)):
+        libc = types.SimpleNamespace(syscall=lambda *_, reported=reported: reported)
+        monkeypatch.setattr(landlock, "_libc", libc)
+        assert landlock.version.__wrapped__() == expected

@@ -1,13 +1,14 @@
 """Lets the kernel deny changes of files, through Landlock, which needs no privileges.
 
-It binds native code and child processes too. Linux has it since 5.13, and can tell truncating from
-writing since 6.2. See https://docs.kernel.org/userspace-api/landlock.html.
+It binds native code and child processes too. Tesón uses it from Linux 5.19, which can tell
+truncating from writing since 6.2. See https://docs.kernel.org/userspace-api/landlock.html.
 """
 
 from __future__ import annotations
 
 import ctypes
 import enum
+import errno
 import functools
 import os
 import struct
@@ -30,7 +31,7 @@ class Access(enum.IntFlag):
     MAKE_FOLDER = 1 << 7
     MAKE_FILE = 1 << 8
     MAKE_LINK = 1 << 12
-    MOVE = 1 << 13  # between folders, since version 2
+    MOVE = 1 << 13  # between folders
     TRUNCATE = 1 << 14  # since version 3
     ADD = WRITE_FILE | MAKE_FOLDER | MAKE_FILE | MAKE_LINK | MOVE
     ALL = ADD | REMOVE_FOLDER | REMOVE_FILE | TRUNCATE
@@ -38,8 +39,12 @@ class Access(enum.IntFlag):
 
 @functools.cache
 def version() -> int:
-    """Returns 0 if the kernel lacks Landlock, or a container hides it."""
-    return max(int(_libc.syscall(_CREATE_RULESET, None, ctypes.c_size_t(0), _GET_VERSION)), 0)
+    """Returns 0 if the kernel lacks Landlock, or a container hides it.
+
+    Version 1 counts as none. It denies every rename between folders, even writable ones, and
+    caches such as Triton's are filled in that way."""
+    found = int(_libc.syscall(_CREATE_RULESET, None, ctypes.c_size_t(0), _GET_VERSION))
+    return found if found >= 2 else 0
 
 
 class Ruleset:
@@ -47,9 +52,9 @@ class Ruleset:
 
     def __init__(self, writable: Iterable[str], elsewhere: Access) -> None:
         """Raises OSError without Landlock."""
+        if not version():
+            raise OSError(errno.ENOSYS, "the kernel has no usable Landlock")
         self._known = int(Access.ALL)
-        if version() < 2:
-            self._known &= ~Access.MOVE.value
         if version() < 3:  # Whoever may write may then truncate.
             self._known &= ~Access.TRUNCATE.value
             elsewhere &= Access.MAKE_FOLDER

@@ -29,6 +29,7 @@ _NEARLY_FULL_SHARE = 0.75
 CAN_BORROW = TORCH_SWAPPING.is_met()
 # This dict maps each borrowed storage to the summed gradient, and so keeps the sum alive.
 _borrowed: weakref.WeakKeyDictionary[Any, torch.Tensor] = weakref.WeakKeyDictionary()
+_copies: list[Any] = []  # the events that follow asynchronous copies to the host
 
 
 def capacity(device: torch.device) -> int:
@@ -127,10 +128,14 @@ def _own_stream(device: torch.device) -> torch.cuda.Stream | None:
 def allocate(elements: int, device: torch.device) -> torch.Tensor:
     """Returns a gradient buffer with undefined values."""
     stream = _own_stream(device)
-    if stream and not stream.query():  # A freed buffer may still be on its way to the host.
-        stream.synchronize()
+    while _copies:
+        _copies.pop().synchronize()
     with torch.cuda.stream(stream) if stream else nullcontext():
         buffer = torch.empty(elements + _TOTALS_ELEMENTS, dtype=torch.float32, device=device)
+    if stream:
+        # The allocator waits only for a buffer's own stream before it unmaps an expandable segment.
+        users = torch.cuda.current_stream()
+        weakref.finalize(buffer.untyped_storage(), stream.wait_stream, users).atexit = False
     return buffer[:elements]
 
 
@@ -141,7 +146,9 @@ def to_host(buffer: torch.Tensor, pins: bool = False) -> torch.Tensor:
     if pins and (stream := _own_stream(buffer.device)):
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
-            return buffer.to("cpu", non_blocking=True)
+            copy = buffer.to("cpu", non_blocking=True)
+        _copies.append(stream.record_event())
+        return copy
     # The copy gets its own mapping, since a worker's heap would never return this memory.
     pages = mmap.mmap(-1, buffer.nbytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
     return torch.frombuffer(pages, dtype=buffer.dtype).copy_(buffer)

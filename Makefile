@@ -1,8 +1,11 @@
 # Thin targets over the CMake presets and tools/. `make help` lists them.
 PRESET ?= release
 JOBS ?= $(shell nproc)
-BUILD = build/$(PRESET)
-CONFIGURE = $(if $(TESON_TORCH_DIR),-DTESON_TORCH_DIR=$(TESON_TORCH_DIR)) $(CMAKE_ARGS)
+# Another release of torch gets a build folder of its own.
+BUILD = build/$(PRESET)$(if $(TORCH),-torch-$(TORCH))
+OTHER_TORCH = $(if $(TORCH),$(CURDIR)/build/libtorch-$(TORCH)/torch)
+CONFIGURE = -B $(BUILD) $(addprefix -DTESON_TORCH_DIR=,$(or $(OTHER_TORCH),$(TESON_TORCH_DIR))) $(CMAKE_ARGS)
+GPU_WHEELS = build/gpu-wheels
 SLOW_TESTS = ^($(shell grep '^[A-Za-z]' tests/slow_tests.txt | paste -sd '|'))
 # The tests' jobs write no bytecode, so each of their processes would compile the package again.
 COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/python/teson
@@ -20,6 +23,7 @@ setup: ## installs what is missing: Debian packages, the torch wheel under build
 	@tools/setup
 
 configure: setup
+	@$(if $(TORCH),tools/setup --libtorch $(TORCH))
 	@cmake --preset $(PRESET) $(CONFIGURE) >build/configure.log || { cat build/configure.log; exit 1; }
 
 build: configure ## builds everything into build/release, tests and benchmarks too
@@ -66,7 +70,7 @@ docs: configure ## builds the manual as a site in build/site; a broken link fail
 	@TESON=$(BUILD)/bin/teson NO_MKDOCS_2_WARNING=1 build/docs-venv/bin/mkdocs build
 	@echo "docs: to read it, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
-wheel: programs ## makes a manylinux wheel in build/dist, which installs without a compiler
+wheel: programs ## makes a manylinux wheel in build/dist, which installs without a compiler; TORCH=2.11.0 for another torch
 	@tools/setup --package-tools
 	@build/venv/bin/python tools/make_wheel.py $(BUILD) build/dist
 

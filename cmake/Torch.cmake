@@ -35,8 +35,8 @@ foreach(header include/torch/headeronly/version.h include/torch/csrc/api/include
   endif()
 endforeach()
 string(REGEX REPLACE ".*MAJOR ([0-9]+).*MINOR ([0-9]+).*PATCH ([0-9]+).*" "\\1.\\2.\\3" torch_version "${torch_version}")
-if(NOT torch_version OR torch_version VERSION_LESS 2.13)
-  message(FATAL_ERROR "libtorch in '${torch_dir}' is of version '${torch_version}'; 2.13 or newer is needed")
+if(NOT torch_version OR torch_version VERSION_LESS 2.11)
+  message(FATAL_ERROR "libtorch in '${torch_dir}' is of version '${torch_version}'; 2.11 or newer is needed")
 endif()
 # The headers do not tell a pre-release, such as NVIDIA's 2.13.0a0, whose ABI is not the release's.
 if(EXISTS ${torch_dir}/version.py)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 # cmake/Torch.cmake refuses older ones too.
-TORCH_OLDEST = "2.13.0"
+TORCH_OLDEST = "2.11.0"
 # Where there is no torch, the build takes this one, as tools/setup does.
 TORCH_DEFAULT = "2.16.0"
 # It avoids importing torch, which takes seconds.

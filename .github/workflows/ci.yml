@@ -17,7 +17,7 @@ jobs:
     with:
       arguments: test
       python: "3.11"
-      torch: 2.13.0
+      torch: 2.11.0
   arm:
     uses: ./.github/workflows/make.yml
     with:

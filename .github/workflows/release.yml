@@ -11,7 +11,7 @@ jobs:
   wheel:
     strategy:
       matrix:
-        torch: [2.13.0, 2.14.1, 2.15.0, 2.16.0]
+        torch: [2.11.0, 2.12.1, 2.13.0, 2.14.1, 2.15.0, 2.16.0]
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     uses: ./.github/workflows/make.yml
     with:

@@ -1,5 +1,9 @@
 #include "teson/cuda/kernel_module.h"
 
+#include <array>
+#include <climits>
+
+#include <dlfcn.h>
 #include <fmt/format.h>
 
 #include "teson/job/config.h"
@@ -7,12 +11,21 @@
 namespace teson::cuda {
 namespace {
 
-// Most builds of torch have loaded their run-time compiler already.
+std::string beside_libtorch(const char* name) {
+  std::array<char, PATH_MAX> folder{};
+  void* const libtorch = ::dlopen("libtorch.so", RTLD_LAZY | RTLD_NOLOAD);
+  if (libtorch == nullptr || ::dlinfo(libtorch, RTLD_DI_ORIGIN, folder.data()) != 0) return name;
+  return fmt::format("{}/{}", folder.data(), name);
+}
+
+// Some builds of torch have loaded their run-time compiler already. The others reach it through a
+// library beside libtorch, whose search path also leads NVRTC to its built-in functions.
 SharedLibrary compiler_library(bool is_hip) {
   const char* const symbol = is_hip ? "hiprtcCreateProgram" : "nvrtcCreateProgram";
   if (SharedLibrary loaded = torch_library(symbol); loaded.found_all()) return loaded;
-  if (is_hip) return {{"libhiprtc.so"}, symbol};
-  return {{"libnvrtc.so.13", "libnvrtc.so.12"}, symbol};
+  const std::string of_torch = beside_libtorch("libcaffe2_nvrtc.so");
+  if (is_hip) return {{of_torch.c_str(), "libhiprtc.so"}, symbol};
+  return {{of_torch.c_str(), "libnvrtc.so.13", "libnvrtc.so.12"}, symbol};
 }
 
 std::string first_error(const std::string& log) {

@@ -129,5 +129,5 @@ def test_a_build_pins_the_installed_torch_or_refuses_it(tmp_path):
     metadata.write_text("Name: torch\nVersion: 2.16.0a0+nv\n")
     assert ask() == "[] torch==2.16.0a0\n"
     metadata.write_text("Name: torch\nVersion: 2.9.1\n")
-    assert "2.13.0 or newer, but found 2.9.1" in ask(status=1)
+    assert "2.11.0 or newer, but found 2.9.1" in ask(status=1)
     assert ask(TESON_WITH_TORCH="OFF") == "[] torch>=2.3\n"

@@ -90,7 +90,7 @@ AttentionOutputs fused_attention(const AttentionInputs& in) {
     sums.push_back(std::get<1>(results));
     TORCH_CHECK(!in.packed() || sums.back().dim() == 2,
                 "packed documents need flash attention's log-sum-exp as [heads, tokens], found ",
-                sums.back().sizes(), "; use torch 2.13 or newer");
+                sums.back().sizes(), "; use a newer torch");
   }
   const std::int64_t batch = in.queries.size(0), length = in.queries.size(2);
   const at::Tensor log_sums = join_flat(sums, 1);

@@ -16,7 +16,8 @@ target_link_libraries(teson PRIVATE nlohmann_json::nlohmann_json ${torchft} teso
 
 if(TESON_WITH_TORCH)
   file(GLOB worker_sources CONFIGURE_DEPENDS worker/*.cpp)
-  add_executable(teson-worker ${worker_sources})
+  add_executable(teson-worker ${worker_sources} $<TARGET_OBJECTS:teson_nondeterminism>)
+  target_link_options(teson-worker PRIVATE -Wl,--export-dynamic-symbol=teson_nondeterministic_operator)
   teson_unity(teson-worker)
   teson_use_profile(teson-worker control)
   target_link_libraries(teson-worker PRIVATE teson_engine teson_worker teson_plan nlohmann_json::nlohmann_json teson::compile)

@@ -9,6 +9,9 @@ foreach(source ${sources})
   file(CREATE_LINK ${source} ${package}/teson/${name} SYMBOLIC)
 endforeach()
 
+add_library(teson_nondeterminism OBJECT nondeterminism.cpp)
+target_link_libraries(teson_nondeterminism PRIVATE teson::compile)
+
 # A sanitizer would have to be loaded before Python.
 if(TESON_SANITIZE OR TESON_FUZZ)
   return()
@@ -39,6 +42,10 @@ foreach(name sigterm audit_events)
   add_dependencies(teson_python teson_python_${name})
 endforeach()
 
+add_library(teson_python_nondeterminism MODULE $<TARGET_OBJECTS:teson_nondeterminism>)
+set_target_properties(teson_python_nondeterminism PROPERTIES PREFIX "" OUTPUT_NAME nondeterminism LIBRARY_OUTPUT_DIRECTORY ${package}/teson)
+add_dependencies(teson_python teson_python_nondeterminism)
+
 file(GLOB sources CONFIGURE_DEPENDS actors/*.cpp)
 add_library(teson_python_actors MODULE ${sources})
 teson_unity(teson_python_actors)
@@ -56,7 +63,7 @@ configure_file(pyproject.toml.in ${package}/pyproject.toml @ONLY)
 # What `pip install .` adds to the Python sources. teson/hosts/installed_torch.h explains torch_version.
 if(SKBUILD)
   set_target_properties(teson teson_python teson_python_actors PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
-  install(TARGETS teson teson_python teson_python_actors teson_python_sigterm teson_python_audit_events RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)
+  install(TARGETS teson teson_python teson_python_actors teson_python_sigterm teson_python_audit_events teson_python_nondeterminism RUNTIME DESTINATION teson/bin COMPONENT python LIBRARY DESTINATION teson COMPONENT python)
 endif()
 if(NOT TARGET teson-worker)
   return()

@@ -262,7 +262,7 @@ void add_launch(Commands& commands) {
   command
       ->add_flag("--no-deterministic", arguments->is_nondeterministic,
                  "Allow any kernel. No step is lost, but audits and repeatable bits are off")
-      ->excludes("--check");
+      ->excludes("--check", "--deterministic");
   command->add_flag("--accept-changes", arguments->accepts_changes,
                     "Resume with the script's present settings and code, although they differ "
                     "from the run's");

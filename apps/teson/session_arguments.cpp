@@ -162,6 +162,11 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
                    "Begin a new run, and move the run directory's contents to previous-N/. Files "
                    "that a script has saved elsewhere stay, and it may still load them");
   add_rewind(command, arguments.session);
+  command.add_flag_callback(
+      "--deterministic",
+      [&arguments] { arguments.session.hosts.variables.emplace_back("TESON_DETERMINISTIC=1"); },
+      "Stop at an operator without a deterministic kernel. By default, the run goes on without "
+      "repeatable bits");
   command
       .add_option(
           "--inject", arguments.session.faults,

@@ -42,11 +42,12 @@ constexpr char script_mark = ':';
 
 constexpr auto not_built = "leave it out";
 constexpr auto script_decides = "the script owns its steps and checkpoints";
-constexpr std::array<std::pair<std::string_view, const char*>, 14> refused_options{{
+constexpr std::array<std::pair<std::string_view, const char*>, 15> refused_options{{
     {"min-nodes", "give --nnodes MIN:MAX"},
     {"nodes", "give --nnodes"},
     {"steps", script_decides},
     {"rewind", script_decides},
+    {"deterministic", "the script chooses its kernels"},
     {"inject", "--check tries a restart"},
     {"encrypt", "the script's own traffic would not be encrypted"},
     {"from-here", "the nodes must share the script's checkpoints; submit from a host that does"},

@@ -18,9 +18,10 @@ struct StepReport {
   Instant committed{};
   std::uint64_t incarnation = 0;  ///< of the history: after a total loss steps are done again
   StepRecord step;
-  LedgerLine ledger;                       ///< of the whole step, not only this rank's lanes
-  std::vector<std::int64_t> memory_peaks;  ///< of each rank of the group, bytes (VmHWM)
-  std::int64_t steps_planned = 0;          ///< by a script; 0: not known
+  LedgerLine ledger;                        ///< of the whole step, not only this rank's lanes
+  std::vector<std::int64_t> memory_peaks;   ///< of each rank of the group, bytes (VmHWM)
+  std::int64_t steps_planned = 0;           ///< by a script; 0: not known
+  std::string nondeterministic_operator{};  ///< the first that this rank has run, if any
 };
 
 /// The leader of a replicated actor is between two calls. It reports that about once a second.

@@ -14,7 +14,8 @@ namespace teson::train {
 
 class StateLoan;
 
-/// Stands for the digest of a gradient that proves nothing, since its input was not the original.
+/// Stands for the digest of a gradient that proves nothing, since its input was not the original,
+/// or an operator has no deterministic kernel.
 inline constexpr std::uint64_t unknown_digest = 0;
 
 /// What the all-reduce, votes, audits and checkpoints need of a rank, whoever owns its model:

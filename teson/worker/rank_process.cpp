@@ -22,6 +22,7 @@
 #include "teson/job/run_signals.h"
 #include "teson/net/address.h"
 #include "teson/net/own_host.h"
+#include "teson/train/step/nondeterminism.h"
 #include "teson/worker/departure.h"
 #include "teson/worker/fault_injector.h"
 #include "teson/worker/stack.h"
@@ -255,7 +256,8 @@ Result<train::TrainerOptions> RankProcess::trainer_options(
     return links->connect(record, rank);
   };
   options.events = report_to(observer(), order, origin);
-  options.events.committed = [this, tell = options.events.committed](const job::StepReport& step) {
+  options.events.committed = [this, tell = options.events.committed](job::StepReport step) {
+    step.nondeterministic_operator = train::nondeterministic_operator();
     tell(step);
     spikes->add(step.step);
   };

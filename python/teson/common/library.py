@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import faulthandler
+import functools
 import importlib
 import importlib.util
 import os
@@ -31,6 +32,16 @@ def open_library(with_libtorch: bool) -> tuple[ctypes.CDLL, Exception | None]:
         return _open_with_libtorch(plain.teson_torch_version().decode()), None
     except (ImportError, OSError) as error:
         return plain, error
+
+
+@functools.cache
+def observe_nondeterminism() -> ctypes.CDLL:
+    """Lets operators without a deterministic kernel run, and observes them (nondeterminism.cpp).
+
+    The first call must come before torch is loaded."""
+    observer = ctypes.CDLL(str(LIBRARY.with_name("nondeterminism.so")), ctypes.RTLD_GLOBAL)
+    observer.teson_nondeterministic_operator.restype = ctypes.c_char_p
+    return observer
 
 
 def reporting(library: ctypes.CDLL, function: Callable[..., str | None]) -> Callable[..., bool]:

@@ -174,8 +174,8 @@ DYNAMO = Dependency(
     "2.7 to 2.16",
     {
         "torch._C": "_construct_storage_from_data_pointer _DisableFuncTorch",
-        "torch._dynamo.config": "automatic_dynamic_shapes= fail_on_recompile_limit_hit= "
-        "optimize_ddp",
+        "torch._dynamo.config": "_config optimize_ddp recompile_limit",
+        "torch._dynamo.convert_frame": "exceeds_recompile_limit=",
         "torch._dynamo.backends.distributed": "bucket_has_external_output= "
         "deepcopy_to_fake_tensor=",
         "torch._dynamo.backends.distributed:DDPOptimizer": "add_param_args compile_fn",
@@ -190,6 +190,7 @@ DYNAMO = Dependency(
         "torch._dynamo.variables.builder:VariableBuilder": "__call__= self.tx",
     },
 )
+INDUCTOR = DYNAMO._replace(names={"torch._inductor.compile_fx": "cudagraphify="})
 SYMPY = Dependency("sympy", "1.13 to 1.14", {"sympy": "simplify="})
 _SAVING = "save_pretrained= push_to_hub="
 PRETRAINED = Dependency(

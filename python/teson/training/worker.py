@@ -8,7 +8,7 @@ import json
 import sys
 from functools import partial
 
-from teson.common.library import open_library, reporting, run_rank
+from teson.common.library import observe_nondeterminism, open_library, reporting, run_rank
 
 TEXT = ctypes.c_char_p
 
@@ -75,6 +75,7 @@ def callbacks(library, refusal, told):
 
 
 def main():
+    observe_nondeterminism()
     library, refusal = open_library(with_libtorch="--libtorch" in sys.argv[1:])
     del sys.argv[1:]  # the user's module may parse them
     run_rank(library, "teson_run_rank", callbacks(library, refusal, partial(reporting, library)))

@@ -249,6 +249,12 @@ void RunJournal::committed(const job::StepReport& report) {
   note_injections(step.step);
   failures_.committed(step.step, step.epoch, at);
   summary_.note_memory(report.replica, report.memory_peaks);
+  if (!report.nondeterministic_operator.empty() && std::exchange(has_repeatable_bits_, false)) {
+    warning(job::Topic::not_checked,
+            "{} has no deterministic kernel, so another run may round differently, and audits "
+            "are off. Failures still lose no step. --deterministic stops at such an operator",
+            report.nondeterministic_operator);
+  }
   if (coming_back_.erase(report.replica) > 0) {
     failures_.rejoined(report.replica, at);
     write({.kind = EventKind::rejoin, .replica = report.replica, .step = step.step}, at);

@@ -166,6 +166,7 @@ class RunJournal {
 
   plan::Utilization utilization_;
   bool model_told_ = false;
+  bool has_repeatable_bits_ = true;
   std::optional<std::string> execution_class_;  ///< emptied when the first step records it
   std::uint64_t incarnation_ = 0;
   std::int64_t evaluated_ = 0;  ///< the step of the newest evaluation

@@ -9,6 +9,7 @@
 #include "teson/profile/scope.h"
 #include "teson/quorum/deal.h"
 #include "teson/train/step/audit_schedule.h"
+#include "teson/train/step/nondeterminism.h"
 
 namespace teson::train {
 
@@ -127,7 +128,9 @@ Result<std::vector<std::uint64_t>> Auditor::digests(comm::Communicator& column,
   gradients_.drop_lane();
   TESON_TRY_VOID(own);
   if (*own == unknown_digest) return from_members(column, unknown_digest);
-  TESON_TRY(const auto shards, replica_.group().all_gather(*own));
+  const std::uint64_t comparable = nondeterministic_operator().empty() ? *own : unknown_digest;
+  TESON_TRY(const auto shards, replica_.group().all_gather(comparable));
+  if (std::ranges::count(shards, unknown_digest) > 0) return from_members(column, unknown_digest);
   return from_members(column, hash64(std::as_bytes(std::span(shards))));
 }
 

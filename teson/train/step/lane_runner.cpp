@@ -9,7 +9,9 @@
 #include "teson/base/append.h"
 #include "teson/base/hash.h"
 #include "teson/profile/scope.h"
+#include "teson/train/participant.h"
 #include "teson/train/state/routing.h"
+#include "teson/train/step/nondeterminism.h"
 
 namespace teson::train {
 namespace {
@@ -56,7 +58,8 @@ Result<std::uint64_t> LaneRunner::digest_of_lane(std::uint64_t own) const {
   for (const Group* group : {&mesh.tensor(), &mesh.context(), &mesh.pipeline()}) {
     if (group->size() == 1) continue;
     TESON_TRY(const auto all, group->all_gather(own));
-    own = hash64(std::as_bytes(std::span(all)));
+    const bool is_known = std::ranges::count(all, unknown_digest) == 0;
+    own = is_known ? hash64(std::as_bytes(std::span(all))) : unknown_digest;
   }
   return own;
 }
@@ -64,11 +67,13 @@ Result<std::uint64_t> LaneRunner::digest_of_lane(std::uint64_t own) const {
 Result<LaneRunner::Trial> LaneRunner::trial(Duration known) const {
   TESON_TRY(const auto batch, samples_.trial());
   TESON_TRY(const auto first, digests_of(batch));
-  TESON_TRY(const std::uint64_t digest, digest_of_lane(hash64(std::as_bytes(std::span(first)))));
+  const bool may_differ = !nondeterministic_operator().empty();
+  const std::uint64_t own = may_differ ? unknown_digest : hash64(std::as_bytes(std::span(first)));
+  TESON_TRY(const std::uint64_t digest, digest_of_lane(own));
   if (known > Duration()) return Trial{digest, known};
   const Instant began = now();
   TESON_TRY(const auto second, digests_of(batch));
-  if (first == second) return Trial{digest, now() - began};
+  if (first == second || digest == unknown_digest) return Trial{digest, now() - began};
   const auto index =
       static_cast<std::size_t>(std::ranges::mismatch(first, second).in1 - first.begin());
   return fail(

@@ -35,6 +35,7 @@ class LaneRunner {
   /// Runs one microbatch twice, which also warms up kernels and connections. `invalid` if the model
   /// is nondeterministic or its loss is not finite. Whoever will compare the digest with that
   /// of ranks that have passed runs it once, and takes the duration from them as `known`.
+  /// After an operator without a deterministic kernel, the digest is `unknown_digest`.
   Result<Trial> trial(Duration known = {}) const;
 
   struct Wave {

@@ -16,11 +16,13 @@ from typing import Any
 import torch
 
 from teson.common.imports import collect_garbage_rarely
-from teson.launch.compat import DYNAMO, SYMPY
+from teson.launch.compat import DYNAMO, INDUCTOR, SYMPY
+from teson.launch.runtime import determinism
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.tensor import segments
 from teson.launch.tensor.sharded_compile import call_gathered, never_compile
 from teson.launch.tensor.sharded_tensor import ShardedTensor
+from teson.notices import Cost, show
 
 from .equal_segments import ReusingBackend, may_reuse
 
@@ -33,13 +35,14 @@ _UNCOUNTED_WRITES = re.compile(r"_get_data_attr|\.data\b|\bset_\b")
 
 
 def adapt(is_sharded: bool) -> None:
-    if is_deterministic():  # The kernels for a shape must not depend on a worker's earlier shapes.
-        DYNAMO.replace("torch._dynamo.config:automatic_dynamic_shapes", False)
-        DYNAMO.replace("torch._dynamo.config:fail_on_recompile_limit_hit", True)
+    if is_deterministic():
+        _compile_for_each_shape()
 
     @DYNAMO.wrap("torch._dynamo.output_graph:OutputGraph.call_user_compiler")
     def compile_graph(original: Any, output: Any, *arguments: Any) -> Any:
         backend = output.compiler_fn
+        if is_sharded and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            _leave_out_cuda_graphs()
         if not output.export:
             inner = functools.partial(_compile_gathering, backend) if is_sharded else backend
             inner_of_segments = ReusingBackend(inner) if may_reuse(backend) else inner
@@ -59,6 +62,40 @@ def adapt(is_sharded: bool) -> None:
         _never_trace(ShardedTensor)
         DYNAMO.wrap("torch._dynamo.variables.builder:VariableBuilder.__call__")(_trace)
         DYNAMO.wrap("torch._dynamo.guards:GuardBuilder.TENSOR_MATCH")(_guard)
+
+
+def _compile_for_each_shape() -> None:
+    """Keeps a shape's kernels from depending on the shapes that a worker has seen before.
+
+    At the recompile limit, the run gives up repeatable bits, and shapes turn dynamic as usual."""
+    config: Any = torch._dynamo.config
+    # A default holds for all threads, and a setting only for the thread that makes it.
+    turns_dynamic = config._config["automatic_dynamic_shapes"]
+    turns_dynamic.default = False
+
+    @DYNAMO.wrap("torch._dynamo.convert_frame:exceeds_recompile_limit")
+    def exceeds_limit(original: Any, *arguments: Any) -> Any:
+        if not original(*arguments)[0]:
+            return False, ""
+        determinism.give_up(f"torch.compile for more than {config.recompile_limit} shapes")
+        turns_dynamic.default = True
+        with config.patch(recompile_limit=2 * config.recompile_limit):
+            return original(*arguments)
+
+
+@functools.cache
+def _leave_out_cuda_graphs() -> None:
+    """A CUDA graph needs its weights at fixed addresses, but each gather has a new buffer."""
+
+    @INDUCTOR.wrap("torch._inductor.compile_fx:cudagraphify")
+    def without_graph(_original: Any, model: Any, *_: object, **__: object) -> Any:
+        _say_no_cuda_graphs()
+        return model
+
+
+@functools.cache
+def _say_no_cuda_graphs() -> None:
+    show(Cost("torch.compile uses no CUDA graphs, since sharded weights have no fixed addresses"))
 
 
 def _collect_rarely_while_compiling() -> None:

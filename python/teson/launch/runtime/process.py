@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from teson.common.imports import collect_garbage_rarely
-from teson.common.library import serve_stacks
+from teson.common.library import observe_nondeterminism, serve_stacks
 from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
 from teson.notices import Notice, show
@@ -41,6 +41,7 @@ class Process:
     """A worker's connection to the controller, its settings, and its place in the run."""
 
     def __init__(self) -> None:
+        observe_nondeterminism()
         self.library = ctypes.CDLL(str(LIBRARY))
         serve_stacks(self.library)
         answer_about_servers(self.library)
@@ -138,8 +139,9 @@ class Process:
         elif CHECKED_EPOCH_STEPS and isinstance(error, subprocess.CalledProcessError):
             message += ". In a check, a program may not change files; skip it if TESON_CHECK is set"
             is_mistake = True
-        elif "does not have a deterministic implementation" in message:
-            message += " `teson launch --no-deterministic` allows such operators"
+        elif is_deterministic() and "determinis" in message.lower() and "--" not in message:
+            # FlashAttention 3, for example, refuses some shapes in deterministic mode.
+            message += " (`teson launch --no-deterministic` allows any kernel)"
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
         raise AssertionError  # That call never returns.
 
@@ -172,7 +174,7 @@ def refusal_behind(error: BaseException | None) -> Refusal | None:
 
 
 def is_deterministic() -> bool:
-    """Whether kernels must be deterministic, which they must without --no-deterministic."""
+    """Whether kernels are deterministic where they can be, which --no-deterministic turns off."""
     if not current:
         return True
     options = current.settings.get("script.options") or ()

@@ -15,7 +15,7 @@ import torch
 from teson.launch import current
 from teson.launch.calls import Call, Outcome, may_be_transient
 from teson.launch.graph.digests import Digest, digest_of
-from teson.launch.runtime import process, randomness
+from teson.launch.runtime import determinism, process, randomness
 from teson.launch.state.values import hash_text, map_leaves
 from teson.launch.step.loop_scope import LoopScope
 from teson.launch.step.rounds import Claims, Item, Round, RoundKind, is_power_of_two
@@ -119,7 +119,7 @@ class ServingWorker:
     @property
     def arithmetic(self) -> str:
         """Equal calls give equal bits where this text is equal, and not empty."""
-        return self._workers.arithmetic if process.is_deterministic() else ""
+        return self._workers.arithmetic if determinism.has_repeatable_bits() else ""
 
     @property
     def has_written_weights(self) -> bool:

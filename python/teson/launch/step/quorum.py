@@ -19,7 +19,7 @@ from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
-from teson.launch.runtime import block_journals, native, notes, rollback, settings
+from teson.launch.runtime import block_journals, determinism, native, notes, rollback, settings
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.process import (
     Process,
@@ -44,7 +44,18 @@ from teson.notices import (
 )
 
 from . import gpu_memory
-from .rounds import Claims, Item, LaneBuffer, Round, RoundKind, Script, T, Version, Workers
+from .rounds import (
+    UNREPEATABLE,
+    Claims,
+    Item,
+    LaneBuffer,
+    Round,
+    RoundKind,
+    Script,
+    T,
+    Version,
+    Workers,
+)
 from .sharding import ParameterSharding
 from .window_budget import WindowBudget
 from .witness import Witness
@@ -487,7 +498,8 @@ class Quorum(Workers):
             self._must_repeat = False
             with self._process.output.item(is_audit=True):
                 names = self._round.repeat(item)
-            if names:
+            determinism.record()
+            if names and determinism.has_repeatable_bits():
                 self._report_unrepeatable(names)
         if not self._is_repeated:
             self._align_logs()
@@ -506,7 +518,8 @@ class Quorum(Workers):
             rollback.current.stamp()
         if gradient:
             self._memory.end_pass()
-        return result
+        determinism.record()
+        return UNREPEATABLE if given.is_audit and not determinism.has_repeatable_bits() else result
 
     @property
     def _is_repeated(self) -> bool:

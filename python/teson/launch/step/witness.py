@@ -13,7 +13,8 @@ import torch
 from teson.common.replacing import write_json
 from teson.launch import Refusal
 from teson.launch.data.dealing.dealer import has_unrepeatable_data
-from teson.launch.runtime.process import Process, is_deterministic
+from teson.launch.runtime.determinism import has_repeatable_bits
+from teson.launch.runtime.process import Process
 from teson.launch.state.values import Digests, digest, from_bytes
 from teson.notices import NotChecked, Notice
 
@@ -186,7 +187,7 @@ class Witness:
         if len(self._seen) == len(self._expected):
             self.close()
         different = [name for name, value in expected.items() if found.get(name) != value]
-        if not is_deterministic():  # Only the calls and their items must repeat.
+        if different and not has_repeatable_bits():  # Only the calls and their items must repeat.
             different = [name for name in different if name in (_CALL, "the items")]
         if different == [_VALUES]:
             self.doubt = self.doubt or "an item has returned another value, as a clock does"

@@ -327,6 +327,11 @@ class ShardGroup:
     def _transfer(
         self, parts: Sequence[StorageRef], agreement: Agreement, reduction: Reduction | None
     ) -> Gathered:
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
+            raise Refusal(
+                "the script captures a CUDA graph that reads sharded weights, which have no fixed "
+                "address; leave out the capture, or use --replicas instead of --shards"
+            )
         slices: Gathered = {}
         found = {part: self._make_room(part, slices) for part in parts}
         transfers = Transfers()

@@ -13,7 +13,7 @@ COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/py
 RUN_TESTS = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
 RUN_SOAK = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE build/venv/bin/python tools/soak.py $(BUILD) -j $(JOBS) \
 	$(if $(filter-out 0,$(ALL)),--all) $(if $(SEED),--seed=$(SEED)) $(if $(PART),--part=$(PART))
-.PHONY: help setup configure build programs demo docs train test test-slow test-newest lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
+.PHONY: help setup configure build programs demo docs train test test-slow test-gpu gpu-wheels bench-gpu test-newest lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -73,6 +73,18 @@ docs: configure ## builds the manual as a site in build/site; a broken link fail
 wheel: programs ## makes a manylinux wheel in build/dist, which installs without a compiler; TORCH=2.11.0 for another torch
 	@tools/setup --package-tools
 	@build/venv/bin/python tools/make_wheel.py $(BUILD) build/dist
+
+gpu-wheels: programs ## puts the wheel, and the libraries that the GPU tests add, into build/gpu-wheels; TORCH as for wheel
+	@tools/setup --package-tools
+	@rm -rf $(GPU_WHEELS)
+	@build/venv/bin/python tools/make_wheel.py $(BUILD) $(GPU_WHEELS)
+	@build/venv/bin/python -m pip download --quiet --no-deps --only-binary=:all: --python-version 3.11 -d $(GPU_WHEELS) -r tests/gpu/requirements.txt
+
+test-gpu: ## tests those wheels on this machine's GPUs, without a build or a network; ONLY=expression, logs in build/gpu-tests
+	@tools/gpu_environment $(GPU_WHEELS) tools/test_gpu $(or $(LOGS),build/gpu-tests) $(if $(ONLY),-k '$(value ONLY)')
+
+bench-gpu: ## times those wheels on one GPU, beside plain PyTorch; ONLY=regex, KERNELS=1
+	@tools/gpu_environment $(GPU_WHEELS) python bench/gpu.py $(if $(ONLY),--only='$(value ONLY)') $(if $(KERNELS),--kernels)
 
 package: programs ## repacks the wheel as an archive that runs on other Linux machines, without root or Debian
 	@tools/setup --package-tools

@@ -107,3 +107,10 @@ def pytest_runtest_call():
 
 
 pytest_runtest_setup = pytest_runtest_call
+
+
+def pytest_runtest_logreport(report):
+    """tools/test_gpu keeps each failure at once, since its time may end before pytest's summary."""
+    if report.failed and (folder := os.environ.get("TESON_TEST_FAILURES")):
+        name = report.nodeid.partition("::")[2]
+        Path(folder, f"{name}.txt").write_text(f"{report.capstdout}\n{report.longreprtext}")

@@ -96,7 +96,7 @@ check: build ## format, clang-tidy, headers alone, sanitizers: the long check be
 check-cuda: programs ## checks our NCCL declarations, GPU operators and fused kernels against torch for CUDA and hipRTC, and trains on mock GPUs; needs no GPU, but 5 GB of disk
 	@cmake --build $(BUILD) -j $(JOBS) --target teson_gpu_graphs example_own_model
 	@tools/setup --mock-gpus
-	@$(RUN_SOAK) --only='^mock_'
+	@$(RUN_SOAK) --only='^(mock_|gpu_(train|launch|others)\.)'
 
 check-arm: ## cross-compiles for aarch64, and runs the unit tests without libtorch and 50 simulated jobs under qemu
 	@tools/check_arm setup

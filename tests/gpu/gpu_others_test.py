@@ -23,9 +23,8 @@ def test_ddp_has_the_weights_of_torchrun_after_a_kill(case):
     run = finish(torchrunning.start(case, *words, "kill", **on_gpus.environment()))
     assert torchrunning.MATCHES in run.text(), run.text()
     port = f"--master-port={torchrunning.free_port()}"
-    assert weights_in(run.text()) == weights_in(
-        plain(case, "-m", "torch.distributed.run", port, *words)
-    )
+    expected = plain(case, "-m", "torch.distributed.run", port, *words, on_one_gpu=False)
+    assert weights_in(run.text()) == weights_in(expected)
 
 
 @needs_real_gpu("device-side assert")

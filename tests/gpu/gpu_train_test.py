@@ -67,7 +67,7 @@ def test_a_resume_on_other_shards_keeps_the_hash(case):
 
 @pytest.mark.parametrize("kind", ["tensor", "pipeline", "context"])
 def test_a_split_follows_one_worker_and_keeps_its_hash_through_a_kill(case, kind):
-    job = [*JOB, "batch.microbatches=2", "batch.lanes=2"]
+    job = [*JOB, "batch.microbatches=2", "batch.lanes=2", "model.tied_head=false"]
     split = [*job, f"cluster.{kind}_parallel=2"]
     staged = train(case, "staged", split + ALONE, transport="staged")
     killed = train(case, "killed", split + mesh(2, 1), inject=["kill:replica=1,step=4"])

@@ -66,9 +66,11 @@ def train(case, name, sets, status=0, **arguments):
     return finish(start_training(case, name, sets, **arguments), status)
 
 
-def plain(case, *command):
+def plain(case, *command, on_one_gpu=True):
     """Runs a script under plain Python, and returns its output."""
     env = os.environ | environment() | ({} if IS_REAL else {"PYTHONPATH": str(PACKAGE)})
+    if on_one_gpu:  # A Trainer would spread over all GPUs.
+        env["CUDA_VISIBLE_DEVICES"] = env.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
     folder = case.folder / "plain"
     folder.mkdir(exist_ok=True)
     words = [str(word) for word in (PYTHON, *command)]

@@ -160,6 +160,8 @@ def test_answered_calls_survive_errors_kills_and_another_mesh(case, spawn, fault
     call(learner.train, 3)
     assert_pulls(learner, 1, 2, 3)
     assert_pulls(learner, 1, 2, 3, name="average")
+    with pytest.raises(ValueError, match="skip_frozen cannot be combined with checkpoint_names"):
+        pull_weights(learner, "model", into=dict, skip_frozen=True, checkpoint_names=True)
     assert logged(folder) == [(1, 0.1), (2, 0.2), (3, 0.3)] and faults.empty()
     assert (case.folder / "log").read_text() == "line\n"
 

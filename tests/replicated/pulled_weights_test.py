@@ -16,7 +16,7 @@ from vllm_engine import Engine
 
 from teson.replicated.weights import deltas
 from teson.replicated.weights.connection import Connection
-from teson.replicated.weights.forms import weights_in
+from teson.replicated.weights.forms import Policy
 from teson.replicated.weights.protocol import Form, Request
 from teson.replicated.weights.receiver import _Transfer
 from teson.replicated.weights.sender import Sender
@@ -54,7 +54,7 @@ class Link:
     def pull(self, into, form=Form(), cache=None):  # noqa: B008
         target = target_for(into, form, cache)
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            fields = "secret", False, HANG_SECONDS, target.held(), form, None, None
+            fields = "secret", False, HANG_SECONDS, target.held(), target.form, None, None
             request = Request(*listener.getsockname(), *fields, target.is_module)
             self.sender.send(self, "model", [request])
             with closing(Connection.accept(listener, request)) as connection:
@@ -99,6 +99,58 @@ def test_a_function_with_a_cache_gets_whole_tensors_of_which_only_changes_travel
         link.update()
 
 
+class Sampler(torch.nn.Linear):
+    state = None
+
+    def get_extra_state(self):
+        return self.state
+
+    def set_extra_state(self, state):
+        self.state = state
+
+
+@pytest.mark.parametrize("state", [{"temperature": 0.25}, torch.arange(3), None])
+def test_extra_state_arrives_as_with_load_state_dict(state):
+    link = Link(torch.nn.Sequential(Sampler(2, 2)))
+    link.model[0].state = state
+    generator = torch.nn.Sequential(Sampler(2, 2))
+    generator[0].state = "its own"
+    link.pull(generator)
+    expected = dict(link.model.state_dict())
+    torch.testing.assert_close(dict(generator.state_dict()), expected)
+    for cache in None, {}:
+        found = {}
+        link.pull(found.update, cache=cache)
+        torch.testing.assert_close(found, expected)
+    with pytest.raises(ValueError, match="is extra state in the learner and missing here"):
+        link.pull(torch.nn.Sequential(torch.nn.Linear(2, 2)))
+    link.model[0].state = print
+    with pytest.raises(TypeError, match=r"`0\._extra_state`"):
+        link.pull(generator)
+
+
+def test_a_kept_version_is_outdated_by_a_buffer_or_by_extra_state():
+    link = Link(torch.nn.Sequential(Sampler(2, 2), torch.nn.BatchNorm1d(2)))
+    for change in link.model[1].running_mean.add_, link.model[0].set_extra_state:
+        link.pull(dict)
+        assert not link.sender.may_be_outdated(link)
+        change(1)
+        assert link.sender.may_be_outdated(link)
+
+
+@pytest.mark.parametrize("is_one_parameter", [True, False])
+def test_a_tied_module_takes_only_weights_that_are_equal(is_one_parameter):
+    link = Link(torch.nn.Sequential(*(torch.nn.Linear(2, 2, bias=False) for _ in range(2))))
+    generator = copy.deepcopy(link.model)
+    weight = generator[0].weight
+    generator[1].weight = weight if is_one_parameter else torch.nn.Parameter(weight.data)
+    with pytest.raises(ValueError, match="the generator's module ties them"):
+        link.pull(generator)
+    link.model[0].weight.data.copy_(link.model[1].weight)
+    link.pull(generator)
+    torch.testing.assert_close(generator.state_dict(), link.model.state_dict())
+
+
 def tiny(name, **settings):
     transformers = need("transformers")
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "vocab_size": 50}
@@ -108,7 +160,7 @@ def tiny(name, **settings):
 
 
 def assert_is_file(module, form, path):
-    found = {each.name: each.tensor for each in weights_in(module, form)}
+    found = {each.name: each.tensor for each in Policy(module, form).weights()}
     torch.testing.assert_close(found, need("safetensors.torch").load_file(path), rtol=0, atol=0)
 
 
@@ -127,6 +179,102 @@ def test_the_forms_are_what_the_libraries_save(tmp_path):
     copy.deepcopy(model).merge_and_unload().save_pretrained(tmp_path / "merged")
     merged = Form(lora="merged", checkpoint_names=True)
     assert_is_file(model, merged, tmp_path / "merged/model.safetensors")
+
+
+TOKENS = torch.arange(12)[None]
+
+
+def llama(is_tied=False):
+    torch.manual_seed(0)
+    return tiny("llama", initializer_range=0.2, tie_word_embeddings=is_tied)
+
+
+def adapted(*names, is_tied=False, **settings):
+    """Returns a model with trained adapters, of which the first is active."""
+    peft = need("peft")
+    config = peft.LoraConfig(**{"r": 2, "target_modules": ["v_proj"]} | settings)
+    model = peft.get_peft_model(llama(is_tied), config)
+    for name in names:
+        model.add_adapter(name, config)
+    for name, parameter in model.named_parameters():
+        if {"default", *names} & set(name.split(".")):
+            parameter.data.add_(0.2 * torch.randn_like(parameter))
+    return model
+
+
+def assert_same_policy(generator, learner):
+    torch.testing.assert_close(generator(TOKENS).logits, learner(TOKENS).logits, rtol=0, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("active", ["default", "ref", None])
+def test_every_form_has_the_active_adapter(active):
+    link = Link(adapted("ref", modules_to_save=["lm_head"]))
+    link.model.set_adapter(active or "ref")
+    if not active:
+        link.model.base_model.disable_adapter_layers()
+    generator = llama()
+    link.pull(generator, Form(lora="merged"))
+    assert_same_policy(generator, link.model)
+    generator = llama()
+    link.pull(lambda x: generator.load_state_dict(dict(x)), Form(False, None, True, "merged"))
+    assert_same_policy(generator, link.model)
+
+    generator = adapted("ref", modules_to_save=["lm_head"])
+    if active == "default":
+        link.pull(generator)
+        assert_same_policy(generator, link.model)
+    else:
+        with pytest.raises(ValueError, match="and 'default' at scale 4 in the generator"):
+            link.pull(generator)
+    if active:
+        adapter = {}
+        link.pull(adapter.update, Form(lora="apart"))
+        need("peft").set_peft_model_state_dict(generator, adapter)
+        assert_same_policy(generator, link.model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", ["target_modules", "modules_to_save"])
+@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings")
+def test_an_adapted_head_is_never_tied_to_the_embeddings(setting):
+    link = Link(adapted(is_tied=True, **{setting: ["lm_head"]}))
+    generator = llama()
+    link.pull(generator, Form(lora="merged"))
+    assert_same_policy(generator, link.model)
+    with pytest.raises(ValueError, match="the generator's module ties them"):
+        link.pull(llama(is_tied=True), Form(lora="merged"))
+    with pytest.raises(ValueError, match="tie_word_embeddings=False"):
+        link.pull(dict, Form(lora="merged", checkpoint_names=True))
+
+    link.model.config.tie_word_embeddings = False
+    generator = llama()
+    link.pull(lambda x: generator.load_state_dict(dict(x)), Form(False, None, True, "merged"))
+    assert_same_policy(generator, link.model)
+
+
+@pytest.mark.slow
+def test_a_form_that_lacks_a_part_of_the_policy_is_refused():
+    peft = need("peft")
+    both, disabled, unfrozen = adapted("more"), adapted(), adapted()
+    both.base_model.set_adapter(["default", "more"])
+    disabled.base_model.disable_adapter_layers()
+    unfrozen.get_base_model().model.norm.requires_grad_()
+    for model in both, disabled, unfrozen:
+        with pytest.raises(ValueError, match="use lora='merged'"):
+            Link(model).pull(dict, Form(lora="apart"))
+        generator = llama()
+        Link(model).pull(generator, Form(lora="merged"))
+        assert_same_policy(generator, model)
+
+    prompt = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    tokens = adapted(trainable_token_indices=[1])
+    for model in peft.get_peft_model(llama(), prompt), adapted(use_dora=True), tokens:
+        with pytest.raises(ValueError, match="use lora='apart'"):
+            Link(model).pull(dict, Form(lora="merged"))
+        adapter = {}
+        Link(model).pull(adapter.update, Form(lora="apart"))
+        torch.testing.assert_close(adapter, peft.get_peft_model_state_dict(model))
 
 
 @pytest.mark.slow

@@ -27,6 +27,7 @@ from .actor_state import ActorState
 from .appends import Appends
 from .changes import ChangeWatch
 from .stored import stays_in_fp32
+from .updates import version_of
 
 __all__ = [
     "Result",
@@ -36,6 +37,7 @@ __all__ = [
     "on_host",
     "stays_in_fp32",
     "steps_taken",
+    "version_of",
 ]
 
 _COMPARISON_CALLS = 1024  # Workers compare their state this often, and at each power of two before.

@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from teson.actor import Actor
 from teson.actor.actor_mesh import ActorMesh
@@ -27,7 +27,7 @@ def pull_weights(
     learner: Actor,
     name: str,
     *,
-    into: torch.nn.Module | Callable[[Iterator[tuple[str, torch.Tensor]]], object],
+    into: torch.nn.Module | Callable[[Iterator[tuple[str, Any]]], object],
     group_size: int = 1,
     skip_frozen: bool = False,
     dtype: torch.dtype | None = None,
@@ -44,16 +44,17 @@ def pull_weights(
         learner: A replicated actor, or one ordinary actor.
         name: The learner's attribute that holds the module, such as "policy" or "models.actor".
         into: A module with the same names and shapes. Or a function that takes an iterator over
-            the names and tensors of the whole state_dict. After a failure of the learner, the
-            function is called again from the start.
+            the items of the whole state_dict, with any extra state last. After a failure of the
+            learner, the function is called again from the start.
         group_size: How many generators make this call together. They share one broadcast, and wait
             up to five seconds for each other.
         skip_frozen: Leaves out the parameters that require no gradient, such as LoRA's base model.
+            It excludes `checkpoint_names`, since an engine rebuilds whole layers.
         dtype: The dtype in which a function gets the floating-point tensors.
         checkpoint_names: Gives a function the names and tensors that `save_pretrained` would write,
             as inference engines expect. A mixture of experts has others in memory.
-        lora: For a model of PEFT. "merged" adds the adapters to the base model's weights, and
-            "apart" gives only the adapter, under the names of its file.
+        lora: For a model of PEFT. "merged" adds the active adapters to the base model's weights,
+            and "apart" gives only the active adapter, under the names of its file.
         cache: A dict that you pass to each call with a function, and that keeps a copy of the
             tensors in host memory. Only what has changed then travels.
     Returns:
@@ -61,7 +62,8 @@ def pull_weights(
         `job.accumulate` calls, or None if it has not called `teson.join()`.
     Raises:
         ValueError: The names or shapes differ. The module is unchanged.
-        ActorError: The learner has no such module.
+        ActorError: The learner has no such module, or `into` and the options cannot express its
+            policy, as when `into` ties two weights that differ. The module is unchanged.
         ConnectionError: Eight transfers in a row have failed. If any error leaves a part of a
             version in the module, or in the module whose method `into` is, that module's forward
             pass raises until a later call succeeds.
@@ -78,6 +80,11 @@ def pull_weights(
         raise TypeError(f"dtype: expected one such as torch.bfloat16, found {dtype!r}")
     if lora not in (None, "merged", "apart"):
         raise ValueError(f"lora: expected 'merged' or 'apart', found {lora!r}")
+    if skip_frozen and checkpoint_names:
+        raise ValueError(
+            "skip_frozen cannot be combined with checkpoint_names, since an engine such as vLLM "
+            "loses the tensors that a reloaded layer lacks; pass a cache to save that traffic"
+        )
     dtype_name = None if dtype is None else str(dtype).removeprefix("torch.")
     form = Form(bool(skip_frozen), dtype_name, bool(checkpoint_names), lora)
     from .receiver import pull  # The main program may have no torch.

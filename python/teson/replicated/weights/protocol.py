@@ -23,12 +23,15 @@ class Held(NamedTuple):
 
 
 class Form(NamedTuple):
-    """The arguments of `pull_weights` that say which tensors travel, and under which names."""
+    """Which tensors a generator wants, under which names, and what it takes for granted."""
 
     skips_frozen: bool = False
     dtype: str | None = None
     checkpoint_names: bool = False
     lora: str | None = None
+    # The rest describes the generator's module. A learner that differs in these refuses the pull.
+    ties: tuple[tuple[str, str], ...] = ()  # pairs of names that have the same memory
+    adapters: tuple[tuple[str, str], ...] = ()  # what each layer of PEFT applies, by its path
 
     @property
     def renames(self) -> bool:
@@ -93,7 +96,8 @@ class Seat(NamedTuple):
 class Offer(NamedTuple):
     step: int | None
     shapes: dict[str, tuple[int, ...]]  # of all the module's tensors, also of those that stay
-    seat: Seat | None
+    extra_state: dict[str, bytes]  # the state_dict's other entries, encoded
+    seat: Seat | None = None
     is_stand_in: bool = False  # The learner is busy, and may broadcast again next time.
 
 

@@ -15,7 +15,7 @@ from teson.launch.serving.worker import ServingWorker
 from ..link import Link
 from .connection import ERRORS
 from .protocol import Request, Status, Taste, taste_of, with_pulled
-from .sender import Sender
+from .sender import REFUSALS, Sender
 
 # A version is dropped once so many updates in a row have been published for nobody.
 _UNPULLED_MAX = 16
@@ -62,12 +62,15 @@ class Publisher:
         return status
 
     def publish(self, call_seconds: float) -> None:
-        """Only a checksum shows a write to a buffer, so a check follows any slow call."""
+        """Only a checksum shows a write to a buffer's `.data`, so a check follows any slow call."""
         number = self._worker.next_call - 1
         if number == self._published_call and not self._pulled:
             return
         has_written = self._worker.has_written_weights or number > self._published_call + 1
-        if self._sender.versions and (has_written or call_seconds > self._check_seconds):
+        is_due = has_written or call_seconds > self._check_seconds
+        if self._sender.versions and (
+            is_due or self._sender.may_be_outdated(self._worker.instance)
+        ):
             began = time.monotonic()
             for taste in list(self._sender.versions):
                 if not self._renew(taste):
@@ -89,7 +92,7 @@ class Publisher:
         earlier = self._sender.versions.get(taste)
         try:
             version = self._sender.renew(self._worker.instance, taste, [])
-        except (AttributeError, TypeError):  # The module is gone. The next pull gets this error.
+        except REFUSALS:  # The next pull gets this error.
             return False
         if earlier and version.number != earlier.number:
             self._unpulled[taste] += 1

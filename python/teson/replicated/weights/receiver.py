@@ -17,6 +17,7 @@ from teson.actor import Future
 from teson.actor.actor_mesh import ActorMesh
 from teson.actor.proc_mesh import result_of
 from teson.actor.process import own_address
+from teson.common.encoding import codec
 from teson.common.encoding.arrays import to_torch_dtype
 
 from . import grouping, nccl
@@ -65,7 +66,7 @@ def pull(
     for _ in range(TRIES_MAX):
         began = time.monotonic()
         try:
-            return _Transfer(learner, name, target, gpu, patience).run(group_size, form)
+            return _Transfer(learner, name, target, gpu, patience).run(group_size)
         except _Broken as broken:
             cause = broken
         gpu = None
@@ -106,10 +107,10 @@ class _Transfer:
         self._is_whole = False
         self._membership = _memberships.pop((learner, str(target.gpu)), None)
 
-    def run(self, group_size: int, form: Form) -> int | None:
+    def run(self, group_size: int) -> int | None:
         module = self._target.module
         try:
-            connection, answer = self._connect(group_size, form)
+            connection, answer = self._connect(group_size)
         except BaseException:
             self._leave()
             raise
@@ -131,7 +132,7 @@ class _Transfer:
             connection.close()
         return offer.step
 
-    def _connect(self, group_size: int, form: Form) -> tuple[Connection, Future[Status]]:
+    def _connect(self, group_size: int) -> tuple[Connection, Future[Status]]:
         """Asks until the learner connects."""
         family, host = own_address()
         with socket.create_server((host, 0), family=family) as listener:
@@ -143,7 +144,7 @@ class _Transfer:
                 is_encrypted=grouping.is_encrypted(),
                 patience=self._patience,
                 held=self._target.held(),
-                form=form,
+                form=self._target.form,
                 gpu=identity_of(self._gpu) if self._gpu else None,
                 communicator=self._membership.id if self._membership else None,
                 is_module=self._target.is_module,
@@ -182,6 +183,9 @@ class _Transfer:
                 arrival = self._receive_one(connection, header, is_broadcast=bool(offer.seat))
                 self._is_touched = True
                 yield header.name, arrival
+        for name, encoded in offer.extra_state.items():
+            self._is_touched = True
+            yield name, codec.decode(memoryview(encoded))
         self._is_whole = True
 
     def _receive_one(

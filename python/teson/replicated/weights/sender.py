@@ -11,13 +11,15 @@ import torch
 from teson.launch.serving.worker import steps_taken
 
 from . import broadcasts
-from .forms import weights_in
+from .forms import Policy
 from .protocol import TASTES_MAX, Offer, Request, Status, Taste, taste_of
-from .tensors import checksum, gpu_among, name_of, tensors_of
-from .versions import Version, dtype_for, shapes_of
+from .tensors import checksum, gpu_among, name_of, state_of, tensors_of
+from .versions import Version, dtype_for
 
 # While generators have yet to take so many bytes of older versions, no new version is copied.
 BACKLOG_BYTES_MAX = 4 << 30
+# The learner has no such module, or the generator's form cannot express it.
+REFUSALS = AttributeError, TypeError, ValueError
 
 
 class Sender:
@@ -32,12 +34,13 @@ class Sender:
         """Sends the module that is the learner's attribute `name`, as it is now."""
         module = _module_of(learner, name)
         first = requests[0]
-        gpu = gpu_among(tensor.device for tensor in tensors_of(module).values())
+        gpu = gpu_among(tensor.device for tensor in tensors_of(state_of(module)).values())
         # A module's shapes are checked first, and other forms learn theirs only on the way.
         knows_shapes = not (first.form.renames and any(each.is_module for each in requests))
         if gpu and knows_shapes and broadcasts.can_serve(gpu, requests):
-            offer = Offer(self._number_of(module), shapes_of(module), seat=None)
-            return broadcasts.send(gpu, requests, offer, _wanted(module, requests))
+            policy = Policy(module, first.form)
+            offer = Offer(self._number_of(module), policy.shapes, policy.extra_state)
+            return broadcasts.send(gpu, requests, offer, _wanted(policy, requests))
         if self.has_backlog():
             return Status.BUSY
         tastes = [taste_of(name, each) for each in requests]
@@ -56,6 +59,14 @@ class Sender:
         others = [pair for pair in self.versions.items() if pair[0] != taste]
         self.versions = dict([*others, (taste, version)][-TASTES_MAX:])
         return version
+
+    def may_be_outdated(self, learner: object) -> bool:
+        """Whether a buffer, the extra state or the active adapter of some version has changed."""
+        versions = self.versions.items()
+        try:
+            return any(x.may_be_outdated(_module_of(learner, taste.name)) for taste, x in versions)
+        except REFUSALS:
+            return True
 
     def has_backlog(self) -> bool:
         older = {key: size for each in list(self._alive) for key, size in each.copies().items()}
@@ -83,10 +94,10 @@ def _module_of(learner: object, name: str) -> torch.nn.Module:
     return module
 
 
-def _wanted(module: torch.nn.Module, requests: list[Request]) -> Iterator[tuple[str, torch.Tensor]]:
+def _wanted(policy: Policy, requests: list[Request]) -> Iterator[tuple[str, torch.Tensor]]:
     """Yields what trains, and each other tensor that some generator of a broadcast lacks."""
     form = requests[0].form
-    for weight in weights_in(module, form):
+    for weight in policy.weights():
         held = [request.held.get(weight.name) for request in requests]
         dtypes = [dtype_for(weight, form, each and each.dtype) for each in held]
         is_had = not weight.is_trained and all(

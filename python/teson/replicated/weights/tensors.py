@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 
@@ -13,13 +14,23 @@ from teson.common.encoding.arrays import MEMORY
 from ..journal import checksum as hash_of
 from ..journal import checksum_at
 
+State = dict[str, Any]
+EXTRA_STATE = "_extra_state"  # torch's key for the result of `get_extra_state`
 _WORDS_PER_PART = 1 << 19
 
 
-def tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Returns the parameters and persistent buffers, under the names of the state_dict."""
-    state = module.state_dict(keep_vars=True)
-    return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
+def state_of(module: torch.nn.Module) -> State:
+    """Returns the state_dict, with the parameters themselves."""
+    return module.state_dict(keep_vars=True)
+
+
+def is_extra(name: str, value: object) -> bool:
+    """Whether an entry of a state_dict is other than a parameter or a buffer."""
+    return not isinstance(value, torch.Tensor) or name.endswith(EXTRA_STATE)
+
+
+def tensors_of(state: State) -> dict[str, torch.Tensor]:
+    return {name: value for name, value in state.items() if not is_extra(name, value)}
 
 
 def name_of(dtype: torch.dtype) -> str:

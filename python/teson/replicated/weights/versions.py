@@ -9,12 +9,13 @@ from typing import NamedTuple
 import torch
 
 from teson.common.encoding.arrays import to_torch_dtype
+from teson.launch.serving.worker import version_of
 
-from . import deltas
+from . import adapters, deltas
 from .connection import ERRORS, Connection
-from .forms import Weight, weights_in
+from .forms import Policy, Weight
 from .protocol import Form, Header, Offer, Request, Taste
-from .tensors import checksum, memory_of, name_of, tensors_of
+from .tensors import checksum, memory_of, name_of
 
 
 def dtype_for(weight: Weight, form: Form, held: str | None) -> torch.dtype:
@@ -24,8 +25,8 @@ def dtype_for(weight: Weight, form: Form, held: str | None) -> torch.dtype:
     return to_torch_dtype(held) if held else weight.tensor.dtype
 
 
-def shapes_of(module: torch.nn.Module) -> dict[str, tuple[int, ...]]:
-    return {name: tuple(tensor.shape) for name, tensor in tensors_of(module).items()}
+def _marks_of(module: torch.nn.Module) -> object:
+    return [(id(each), version_of(each)) for each in module.buffers()], adapters.in_use(module)
 
 
 class _Entry(NamedTuple):
@@ -53,11 +54,23 @@ class Version:
         self._dtypes = dict(taste.dtypes)
         self._entries: dict[str, _Entry] = {}
         by_source: dict[tuple[object, ...], _Entry] = {}  # Tied weights are copied once.
-        for weight in weights_in(module, taste.form):
+        policy = Policy(module, taste.form)
+        for weight in policy.weights():
             old = earlier._entries.get(weight.name) if earlier else None
             self._entries[weight.name] = self._entry(weight, old, requests, by_source)
         shapes = {name: each.header.shape for name, each in self._entries.items()}
-        self._offer = Offer(number, shapes if taste.form.renames else shapes_of(module), None)
+        self._offer = Offer(
+            number, shapes if taste.form.renames else policy.shapes, policy.extra_state
+        )
+        self._buffers = list(module.buffers())  # No other tensor may get their ids.
+        self._marks = _marks_of(module)
+
+    def may_be_outdated(self, module: torch.nn.Module) -> bool:
+        """Whether something other than a parameter has visibly changed. It reads no weights."""
+        if _marks_of(module) != self._marks:
+            return True
+        extra = self._offer.extra_state
+        return bool(extra) and Policy(module, self._taste.form).extra_state != extra
 
     def _entry(
         self,

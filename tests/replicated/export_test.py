@@ -23,7 +23,8 @@ class Learner(Actor):
         self.policy = need("transformers").AutoModelForCausalLM.from_pretrained(source)
         if has_lora:
             peft = need("peft")
-            self.policy = peft.get_peft_model(self.policy, peft.LoraConfig(r=2))
+            config = peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj", "lm_head"])
+            self.policy = peft.get_peft_model(self.policy, config)
         self.job.shard(self.policy)
         trained = [each for each in self.policy.parameters() if each.requires_grad]
         self.optimizer = torch.optim.SGD(trained, lr=0.5)
@@ -33,6 +34,51 @@ class Learner(Actor):
         self.job.accumulate(lambda x: self.policy(x, labels=x).loss.backward(), list(TOKENS))
         self.optimizer.step()
         self.optimizer.zero_grad()
+
+
+class Sampler(torch.nn.Linear):
+    temperature = 1.0
+
+    def get_extra_state(self):
+        return {"temperature": self.temperature}
+
+    def set_extra_state(self, state):
+        self.temperature = state["temperature"]
+
+
+class SmallLearner(Actor):
+    def __init__(self):
+        self.job = teson.join()
+        policy = Sampler(4, 1)
+        for parameter in policy.parameters():
+            torch.nn.init.zeros_(parameter)
+        self.policy = self.job.shard(policy)
+        self.optimizer = torch.optim.SGD(self.policy.parameters(), lr=0.5)
+
+    @endpoint
+    def update(self):
+        self.job.accumulate(lambda x: self.policy(x).sum().backward(), torch.arange(8.0).view(2, 4))
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.policy.temperature = 0.25
+
+
+@pytest.mark.slow
+def test_a_sharded_learner_is_loaded_and_exported_with_its_extra_state(case, spawn):
+    learner = spawn(SmallLearner, shards=2)
+    call(learner.update)
+    saved = save_checkpoint(learner, "good")
+    expected = {"weight": -torch.tensor([[2.0, 3, 4, 5]]), "bias": -torch.ones(1)}
+    expected["_extra_state"] = {"temperature": 0.25}
+    policy = Sampler(4, 1)
+    teson.load(saved, policy)
+    torch.testing.assert_close(dict(policy.state_dict()), expected)
+    with pytest.raises(ValueError, match="extra state"):
+        teson.load(saved, torch.nn.Linear(4, 1))
+
+    run(case, TESON.absolute(), "export", saved, "out")
+    tensors = need("safetensors.torch").load_file(case.folder / "out/model.safetensors")
+    torch.testing.assert_close(tensors | torch.load(case.folder / "out/extra_state.pt"), expected)
 
 
 @pytest.mark.parametrize(
@@ -55,7 +101,7 @@ def test_an_export_has_the_logits_of_plain_training(case, spawn, has_lora, shard
     expected = plain.policy(TOKENS[0]).logits
 
     learner = spawn(Learner, source, has_lora, shards=shards)
-    generator = models.from_pretrained(source)
+    generator = models.from_pretrained(source, tie_word_embeddings=not has_lora)
     for version in 1, 2:
         call(learner.update)
         lora = "merged" if has_lora else None

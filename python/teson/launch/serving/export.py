@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import importlib
 import json
 import os
@@ -40,6 +41,21 @@ def _build(stored: StoredModule) -> Any:
     return model
 
 
+def _merged(model: Any) -> Any:
+    """PEFT merges in place, and so would also change each weight that is tied to an adapted one."""
+    names = collections.Counter(x for _, x in model.named_parameters(remove_duplicate=False))
+    for layer in (each.base_layer for each in model.modules() if hasattr(each, "lora_A")):
+        for name, parameter in list(layer.named_parameters(recurse=False)):
+            if names[parameter] > 1:
+                setattr(layer, name, torch.nn.Parameter(parameter.detach().clone()))
+    model = model.merge_and_unload()
+    head = model.get_output_embeddings()
+    if head is not None and head.weight is not model.get_input_embeddings().weight:
+        model.config.tie_word_embeddings = False
+        model.config.get_text_config().tie_word_embeddings = False
+    return model
+
+
 def _write_model(stored: StoredModule, folder: Path, dtype: torch.dtype, merges: bool) -> str:
     assert stored.recipe
     model = _build(stored)
@@ -53,7 +69,7 @@ def _write_model(stored: StoredModule, folder: Path, dtype: torch.dtype, merges:
         model = model.float()  # The trained tensors may be more precise than the frozen ones.
     stored.load_into(model)
     if stored.recipe["adapter"] and merges:
-        model = model.merge_and_unload()
+        model = _merged(model)
     for name, tensor in model.state_dict(keep_vars=True).items():
         if tensor.is_floating_point() and not stays_in_fp32(model, name):
             tensor.data = tensor.to(dtype)
@@ -78,6 +94,10 @@ def _write_tensors(stored: StoredModule, folder: Path, dtype: torch.dtype) -> st
     converted = {k: x.to(dtype) if x.is_floating_point() else x for k, x in tensors.items()}
     importlib.import_module("safetensors.torch").save_file(converted, folder / "model.safetensors")
     rest = ", which lacks the frozen parameters" if stored.constants else ""
+    if extra := stored.extra_state():
+        entries = {f"{path}._extra_state".lstrip("."): each for path, each in extra.items()}
+        torch.save(entries, folder / "extra_state.pt")
+        rest += ", and torch.load reads the rest of the state_dict from extra_state.pt"
     return f"safetensors.torch.load_file reads model.safetensors{rest}"
 
 

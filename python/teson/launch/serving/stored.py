@@ -19,6 +19,8 @@ from teson.launch.state.values import ValueReader, hash_bytes
 from teson.launch.tensor.elements import checksums
 
 _CHECKPOINT = re.compile(r"inc-(\d+)-step-(\d+)")
+_EXTRA = "_extra_state"
+_NO_EXTRA = torch.nn.Module.set_extra_state
 _HEADER_BYTES = 4096
 _READ_BYTES = 16 << 20
 
@@ -51,8 +53,15 @@ class _Section:
         self._paths = [folder / f"{name}-{n:05}.bin" for n in range(len(section["files"]))]
         self._starts = [0, *itertools.accumulate(each["bytes"] for each in section["files"])]
 
-    def read(self, offset: int, size: int) -> bytes:
-        """Returns at least one and at most `size` bytes."""
+    def read_into(self, offset: int, address: int, size: int) -> None:
+        done = 0
+        while done < size:
+            data = self._read_some(offset + done, size - done)
+            ctypes.memmove(address + done, data, len(data))
+            done += len(data)
+
+    def _read_some(self, offset: int, size: int) -> bytes:
+        """Returns at least one and at most `size` bytes, from one file."""
         index = bisect.bisect(self._starts, offset) - 1
         payload = self._starts[index + 1] - self._starts[index]
         offset -= self._starts[index]
@@ -82,14 +91,12 @@ def _open(folder: Path) -> ValueReader:
     sizes = [script.size]
     if any(each["name"] == "script_parts" for each in manifest["sections"]):
         parts = _Section(folder, manifest, "script_parts")
-        sizes = list(memoryview(parts.read(0, parts.size)).cast("Q"))
+        stored = (ctypes.c_uint64 * (parts.size // ctypes.sizeof(ctypes.c_uint64)))()
+        parts.read_into(0, ctypes.addressof(stored), ctypes.sizeof(stored))
+        sizes = list(stored)
 
     def read(part: int, offset: int, address: int, size: int) -> None:
-        done = 0
-        while done < size:
-            data = script.read(sum(sizes[:part]) + offset + done, size - done)
-            ctypes.memmove(address + done, data, len(data))
-            done += len(data)
+        script.read_into(sum(sizes[:part]) + offset, address, size)
 
     return ValueReader(read, sizes, torch.device("cpu"))
 
@@ -117,12 +124,19 @@ class StoredModule:
         self.attribute = attribute
         self._slots: StateDict = kept[name]["tensors"]
         self.constants: dict[str, int] = kept[name]["constants"]  # checksums of frozen parameters
+        self._settings: StateDict = kept[name]["settings"]
         actor = kept["self"]
         self.recipe: StateDict | None = actor.get("recipes", {}).get(name)
         self.updates: int = actor.get("updates", {"counts": {}})["counts"].get(name, 0)
 
     def tensors(self) -> dict[str, torch.Tensor]:
         return {name: self._reader.load(slot) for name, slot in self._slots.items()}
+
+    def extra_state(self) -> StateDict:
+        """Returns the results of `get_extra_state`, by their modules' paths."""
+        found = {path: each[_EXTRA] for path, each in self._settings.items() if _EXTRA in each}
+        loaded: StateDict = self._reader.load(found)
+        return loaded
 
     @torch.no_grad()
     def load_into(self, module: torch.nn.Module) -> None:
@@ -135,8 +149,17 @@ class StoredModule:
                 )
             if places[name].is_meta:
                 raise ValueError(f"{name} is on the meta device; call module.to_empty() first")
+        extra = self.extra_state()
+        modules = dict(module.named_modules())
+        for path in extra:
+            if type(modules.get(path, torch.nn.Module())).set_extra_state is _NO_EXTRA:
+                raise ValueError(
+                    f"{self.attribute} has extra state in `{path}`, which the module cannot take"
+                )
         for name, slot in self._slots.items():
             places[name].copy_(self._reader.load(slot))
+        for path, state in extra.items():
+            modules[path].set_extra_state(state)
 
     def differing_constants(self, module: torch.nn.Module) -> list[str]:
         """Names the frozen parameters that the actor had with other values than `module`."""

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 from harness import TESON
-from interpreter import PYTHON
+from interpreter import PACKAGE, PYTHON
 from launching import ENVIRONMENT, SCRIPTS, WAITING, assert_close, launch, plain
 from sweeps import SEED, amount
 
@@ -322,11 +322,20 @@ for n in job.steps(range(1, 13)):
     assert result_in(text) == [[9, 9], [17, 17], [25, 25]], text
 
 
-def test_a_callback_that_expects_to_run_between_microbatches_is_named(case):
-    script = CALLBACK.format("").replace("on_step_begin", "on_substep_end")
+@pytest.mark.parametrize(
+    "code",
+    [
+        "tiny_trainer.torch.nn.utils.clip_grad_norm_(trainer.model.parameters(), 0.01)",
+        "control.should_training_stop = self.calls == 3",
+    ],
+)
+def test_a_callback_runs_between_microbatches(case, code):
+    script = CALLBACK.format(code).replace("on_step_begin", "on_substep_end")
+    script += 'print("RESULT", [x.abs().sum().item() for x in trainer.model.parameters()])'
     (case.folder / "a.py").write_text(script)
-    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS).text()
-    assert text.count("`Monitor.on_substep_end` is called only after all") == 1, text
+    expected = result_in(plain(case, ["a.py"], env={"PYTHONPATH": f"{SCRIPTS}:{PACKAGE}"}))
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, replicas=2).text()
+    assert result_in(text) == [expected[0], pytest.approx(expected[1], rel=1e-5)], text
 
 
 @pytest.mark.parametrize("history", ["self.history", "history"])
@@ -439,11 +448,11 @@ def test_a_scheduler_that_a_callback_replaces_is_named_and_stops_the_resume(case
     assert "has not restored `trainer.lr_scheduler`" in text, text
 
 
-def test_a_count_that_will_change_the_loss_is_computed_in_order(case):
+def test_a_count_that_will_change_the_loss_has_its_true_value_in_each_microbatch(case):
     expected = plain_result(case, [RESEARCH, "warms_up"])
     text = launch(case, "run", [RESEARCH, "warms_up"], replicas=2).text()
     assert_close(result_in(text), expected)
-    assert text.count("a microbatch changes `meter.count`") == 1, text
+    assert "in order" not in text, text
 
 
 def test_an_error_over_the_runs_own_files_is_explained(case):

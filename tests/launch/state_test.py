@@ -110,7 +110,7 @@ def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
     """loops caches helpers_caches indices activations files random_effects streams stateful_loaders
     trainers credentials repeated_items dynamic_rope long_lists cycles reordered_dicts
     reassigned_containers late_modules large_attributes unmerged_entries random_data
-    hooks_on_first_use""".split(),
+    hooks_on_first_use tallies""".split(),
 )
 def test_a_restart_restores(case, kind):
     plain(case, [SCRIPTS / "restart_checks.py", kind])
@@ -120,6 +120,11 @@ def test_a_restart_restores(case, kind):
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="it needs Python 3.15")
 def test_a_restart_restores_frozendicts_and_lazy_imports(case):
     plain(case, [SCRIPTS / "restart_checks.py", "python_3_15"])
+
+
+@pytest.mark.slow
+def test_sums_threads_and_buffers_of_microbatches_are_those_of_plain_python(case):
+    plain(case, [SCRIPTS / "restart_checks.py", "first_tally", "threads", "large_buffers"])
 
 
 @pytest.mark.soak

@@ -277,6 +277,85 @@ def item(x):
     assert is_same, text
 
 
+# The variables of a script, the code of its microbatch number `x`, and whether that is divided.
+TALLIES = [
+    ("calls = 0", "calls += 1; x += calls % 23 == 0", True),
+    ("calls = 0", "calls += 1; x *= min(1.0, calls / 16)", True),
+    ("calls = 0", "calls += 1\n if calls == 23: calls = x = 0", True),
+    ("calls = 0", "calls += x % 3; x += calls % 23 == 0", False),
+    ("calls = 0", "calls += x % 3 > 0; x += x == 26 and calls", True),
+    ("calls = 0.0", "calls += x / 4", True),
+    ("calls = 0", "calls = x + 1 if x == 27 else calls + x", True),
+    ("calls = 0", "calls += x; last[:] = [calls] if x == 27 else last", True),
+    ("calls = 0", "calls += x; x += int(torch.tensor(calls)) if x == 27 else 0", True),
+    ("calls = []", "calls.append(x); x += len(calls) % 23 == 0", True),
+    ("calls = []", "calls.append(x)\n if len(calls) == 23: x += sum(calls); calls.clear()", True),
+    ("calls = []", "calls += [x] * (x % 3)", True),
+]
+TALLYING = """
+import os
+last = []
+{}
+def item(x):
+ global calls
+ os.write(1, b"RUN\\n")
+ {}
+ model(torch.tensor([x / 9])).square().backward()
+for n in job.steps(range(16)):
+    if n == 12: print("LATE", flush=True)
+    job.accumulate(item, range(4 * n, 4 * n + 4))
+    optimizer.step(), model.zero_grad()
+print("RESULT", calls, last)
+"""
+
+
+def tallies(cases=TALLIES):
+    """What a microbatch does only rarely with a sum is exact, and the other steps stay divided."""
+    for variables, code, is_divided in cases:
+        text, is_same = after_restarts(TALLYING.format(variables, code), [5], replicas=2)
+        assert is_same and ("teson:" not in text) == is_divided, (code, text.replace("RUN\n", ""))
+        # A step may have a trial, but none is computed twice for good.
+        assert text.partition("LATE")[2].count("RUN") < 32, (code, text)
+
+
+def first_tally():
+    tallies(TALLIES[:1])
+
+
+def threads():
+    """A thread's variables stay its own, and those of the microbatches are merged."""
+    variables = """
+import threading
+calls, samples, ticks = 0, [], 0
+def watch():
+    global ticks
+    while True:
+        ticks += 1
+        samples.append(ticks)
+        assert samples[-1] == len(samples) == ticks
+        time.sleep(0.0005)
+(thread := threading.Thread(target=watch, daemon=True)).start()"""
+    code = TALLYING.format(variables, "calls += x; last.append(x); time.sleep(0.002)")
+    text, is_same = after_restarts(code + "print('RESULT', thread.is_alive())", [], replicas=2)
+    assert is_same and "RESULT 2016 " in text and "RESULT True" in text, text
+
+
+def large_buffers():
+    """One worker keeps what its microbatches write, also if it has to repeat them for `.grad`."""
+    code = """
+model.register_buffer("queue", torch.zeros({}))
+model.register_buffer("next", torch.zeros((), dtype=int))
+def item(x):
+    model.queue[model.next] += x[0] + 1
+    model.next += 1
+    model(x + model.queue[:20].sum()).square().backward()
+    {}
+job.map(lambda n: model.queue[:3].mul_(2).add_(n).sum().item(), range(3))"""
+    for parts in (8 << 20, "pass"), (20, "model[1].weight.grad.mul_(0.5)"):
+        text, is_same = after_restarts(code.format(*parts) + ITEMS, [2])
+        assert is_same and "teson:" not in text, text
+
+
 def activations():
     """A replaced one is freed at once, and a memory of the last item survives a restart."""
     code = """

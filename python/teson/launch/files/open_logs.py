@@ -12,6 +12,7 @@ import io
 import logging
 import os
 import tempfile
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -119,22 +120,34 @@ def silenced(stream: IO[Any]) -> Iterator[None]:
 
 
 @contextmanager
-def without_logs(objects: Iterable[Any]) -> Iterator[None]:
+def without_logs(objects: Iterable[Any], has_threads: bool = False) -> Iterator[None]:
     """Drops what the block logs, appends to a file, or writes to a text file among `objects`.
 
-    Other files are still written, since the block may read them back or pass them to a program."""
+    Other files are still written, since the block may read them back or pass them to a program.
+    If the script `has_threads`, those keep their lines."""
+    own = threading.get_ident()
+    make_record = logging.getLogRecordFactory()
+
+    def is_own() -> bool:
+        return not has_threads or threading.get_ident() == own
+
+    def make_hidden_record(*arguments: Any, **keywords: Any) -> logging.LogRecord:
+        record = make_record(*arguments, **keywords)
+        if is_own() and (record.levelno or 0) <= logging.ERROR:
+            record.levelno = -1  # This is below the level of any handler.
+        return record
 
     def open_file(
         original: Original, file: object, mode: str = "r", *rest: object, **options: object
     ) -> object:
         stream = original(file, mode, *rest, **options)
-        if "a" in mode:
+        if "a" in mode and is_own():
             stack.enter_context(silenced(stream))
         return stream
 
     with ExitStack() as stack:
-        stack.callback(logging.disable, logging.root.manager.disable)
-        logging.disable(logging.ERROR)
+        stack.callback(logging.setLogRecordFactory, make_record)
+        logging.setLogRecordFactory(make_hidden_record)
         for each in logs_among(objects):
             stack.enter_context(silenced(each))
         stack.enter_context(intercepting(open_file))

@@ -212,10 +212,10 @@ class Census:
             if holder.is_namespace:
                 yield from ((holder, *pair) for pair in holder.members().items())
 
-    def inside(self, value: object) -> set[Holder]:
-        """Returns the holders that an object refers to, other than through global variables."""
+    def inside(self, *values: object) -> set[Holder]:
+        """Returns the holders that objects refer to, other than through global variables."""
         found: set[Holder] = set()
-        pending = [value]
+        pending = list(values)
         for each in pending:
             holder = self.holders.get(id(each))
             if holder and holder not in found and not holder.is_namespace:
@@ -386,11 +386,16 @@ def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> Na
     return roots
 
 
-def runs_in_threads() -> bool:
-    """Whether another thread is in the script's own code, and so may change its variables."""
+def frames_of_threads() -> list[FrameType]:
+    """Returns the calls of the script's own code that other threads are in."""
     others = (top for top in sys._current_frames().values() if top.f_globals is not globals())
     frames = (frame for top in others for frame, _ in traceback.walk_stack(top))
-    return any(is_user_file(frame.f_code.co_filename) for frame in frames)
+    return [frame for frame in frames if is_user_file(frame.f_code.co_filename)]
+
+
+def runs_in_threads() -> bool:
+    """Whether another thread is in the script's own code, and so may change its variables."""
+    return bool(frames_of_threads())
 
 
 def listed(names: Iterable[str]) -> str:

@@ -3,7 +3,8 @@
 An item's changes to a module, such as BatchNorm statistics, are undone on the worker that computed
 the item. The changes travel with the item's result, and all workers apply them after the round. A
 change to another buffer is undone and reported, and the items are then computed in order. A change
-to a tensor without a copy stops the job. step/side_effects.py covers all other objects.
+to a tensor without a copy stops the job. A single worker computes its items in order anyway, and so
+keeps their writes. step/side_effects.py covers all other objects.
 """
 
 from __future__ import annotations
@@ -96,30 +97,43 @@ class ItemIsolation:
         self._compared = self._buffers if compares else []
         self._copies: dict[torch.Tensor, torch.Tensor] = {}  # made before the first item
         self.keeps_writes = False  # True where every worker computes all items, each only once
+        self.is_single = False  # True for a single worker, whose items may yet be repeated
+        self._kept: list[torch.Tensor] = []  # what the items of a single worker have written
+        self._next = 0  # the item that may build on `_kept`
 
-    def _copy_buffers(self) -> dict[torch.Tensor, torch.Tensor]:
+    def copy_buffers(self, bytes_max: float = _COPIED_BYTES_MAX) -> None:
+        """Copies the smallest buffers, so that writes to them can be undone."""
         buffers = sorted(filter(is_ordinary, self._buffers), key=lambda each: each.nbytes)
         sizes = accumulate(each.nbytes for each in buffers)
-        small = (each for each, size in zip(buffers, sizes) if size <= _COPIED_BYTES_MAX)
-        return {each: each.detach().clone() for each in small}
+        small = (each for each, size in zip(buffers, sizes) if size <= bytes_max)
+        self._copies = {each: each.detach().clone() for each in small}
+
+    def has_kept_all(self, count: int) -> bool:
+        """Whether each of `count` items has seen the writes of the earlier items."""
+        return self.is_single and self._next == count
 
     def _take_back(self, tensor: torch.Tensor, changes: Changes) -> None:
         changes["written"] = self._names[tensor]
-        if self.keeps_writes:
-            return
+        if not self.keeps_writes:
+            (self._kept.append if self.is_single else self._undo)(tensor)
+
+    def _undo(self, tensor: torch.Tensor) -> None:
         if tensor not in self._copies:
             raise Refusal(
-                f"a microbatch of {self._call} has changed {self._names[tensor]} on one worker "
-                "only. Make that change between steps, or give --in-order, with which every "
+                f"a microbatch of {self._call} has changed {self._names[tensor]}, which cannot "
+                "be undone. Make that change between steps, or give --in-order, with which every "
                 "worker computes all microbatches"
             )
         tensor.detach().copy_(self._copies[tensor])
 
     @contextmanager
-    def item(self) -> Iterator[Changes]:
+    def item(self, number: int = 0) -> Iterator[Changes]:
         """Surrounds an item. Afterwards, the yielded dict has the item's changes."""
-        if not (self._copies or self.keeps_writes or self._may_write):
-            self._copies = self._copy_buffers()
+        while self._kept and number != self._next:
+            self._undo(self._kept.pop())
+        self._next = number + 1 if number in (0, self._next) else 0
+        if not (self._copies or self._kept or self.keeps_writes or self._may_write):
+            self.copy_buffers()
         versions = list(map(VERSION, self._names))
         trained = list(map(REQUIRES_GRAD, self._names))
         modes = list(map(TRAINING, self._modules))

@@ -184,6 +184,11 @@ class Workers:
         return self.replicas * self.shards
 
     @property
+    def keeps_writes(self) -> bool:
+        """Whether an item's writes to a module may stay: it has no peer, and no call to undo."""
+        return self.count == 1 and not self.call
+
+    @property
     def items_at_once(self) -> int:
         """The number of microbatches that keep all workers busy."""
         return self.count // self.split_degree

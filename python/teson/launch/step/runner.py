@@ -24,7 +24,7 @@ from teson.launch.splitting.items import run_split
 from teson.launch.state.attributes import unkept_attributes
 from teson.launch.state.isolation import Changes, ItemIsolation, no_changes, written_in
 from teson.launch.state.registry import StateRegistry, UncomparedState
-from teson.launch.state.values import ValueWriter, all_from_bytes, digest, from_bytes
+from teson.launch.state.values import ValueWriter, all_from_bytes, as_data, digest, from_bytes
 from teson.notices import Cost, NotChecked, show
 
 from . import in_order
@@ -33,7 +33,7 @@ from .position import took_another_path
 from .rounds import Claims, Item, Round, RoundKind, Version, Workers
 from .script_state import ScriptState
 from .sharding import ParameterSharding
-from .side_effects import SideEffects, unshared_in
+from .side_effects import DOUBTS, SideEffects, unshared_in
 from .training_step import TrainingStep
 
 T = TypeVar("T")
@@ -260,6 +260,7 @@ class StepRunner:
         call = self._describe(claims)
         isolation = ItemIsolation(self.registry.index(), call, may_write=kind == RoundKind.once)
         isolation.keeps_writes = not self.workers.may_restart
+        isolation.is_single = self.workers.keeps_writes
         inputs = items.copy()
         effects = self.script.surroundings.side_effects(kind, claims["call"], inputs, first > 0)
         frame = self.script.position.frames[-1]
@@ -267,10 +268,12 @@ class StepRunner:
 
         def run_item(item: Item) -> bytes:
             with effects.item(item.number) as report:
-                with self.locally(key, first + item.number), isolation.item() as changes:
+                with self.locally(key, first + item.number), isolation.item(item.number) as changes:
                     value = None
                     with effects.calling(report):
                         value = self._run_item(kind, function, item.number)
+            if DOUBTS in report:
+                value = as_data(value)
             return ValueWriter((value, changes | report), f"the value of {call}").to_bytes()
 
         def observe(number: int) -> object:
@@ -312,7 +315,8 @@ class StepRunner:
         round_ = Round(kind, claims, items, run, is_continued=first > 0)
         serialized = self.script.run(round_)
         values, reports = _unpacked(serialized, self.workers.device)
-        needs_order = is_computed and not ordered and (written_in(reports) or unshared_in(reports))
+        is_divided = is_computed and not (ordered or isolation.has_kept_all(len(items)))
+        needs_order = is_divided and (written_in(reports) or unshared_in(reports))
         if needs_order or not effects.review(reports, observe if is_computed else None):
             serialized = compute_in_order(is_repeat=True)
             self.script.position.frames[-1].amend(serialized)

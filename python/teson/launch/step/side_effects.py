@@ -10,7 +10,8 @@ worker computes the round's first items in order. If the order changes a result,
 each other, and the whole round is computed in order (in_order.py). Otherwise the trial shows which
 merge rule, such as a sum or a maximum, reproduces each variable. A variable without a rule needs
 the order too. Trials recur at growing intervals, and whenever a new variable changes or the
-remaining candidate rules disagree.
+remaining candidate rules disagree. A number or a list that is summed needs no further trial, since
+each round proves it independent (independence/tallies.py).
 
 The shards of a replica must compute a trial together, although variables such as timers may differ
 between shards. The shards therefore agree on each decision to compute an item.
@@ -23,6 +24,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Iterator
+from types import CodeType
 from typing import Any
 
 import torch
@@ -39,7 +41,6 @@ from teson.launch.state.census import (
     differences_in,
     listed,
     recorded_at,
-    runs_in_threads,
 )
 from teson.launch.state.holders import (
     LONG,
@@ -64,15 +65,18 @@ from teson.launch.state.stamps import backward_hooks
 from teson.launch.state.values import change_marker, is_data
 from teson.notices import AsUnderTorchrun, NotChecked, Notice
 
+from .independence.tallies import Doubts, Known, Tallies
+from .independence.threads import ThreadReach, note_threads
 from .rounds import RoundKind, Workers, is_power_of_two
 
 _ITEM_BYTES_MAX = 1 << 20  # Anything larger is probably an activation.
 _ONCE_BYTES_MAX = 64 << 20
 _TRIAL_SPACING = 8  # The step number grows by about this factor between periodic trials.
 _TRIAL_ITEMS = 4  # A trial takes this many items, and then all if a merge rule is still ambiguous.
-_FAR_AHEAD = 1_000_003  # A trial adds this to a counter, to pass thresholds such as a warm-up.
 _TOO_LARGE = ("too large",)  # This marker replaces a value that is too large to send.
 _UNSHARED = "unshared"  # In an item's report: the names of changes that cannot be sent.
+DOUBTS = "doubts"  # In an item's report: the tallies that the item may have needed in order.
+_OVERWRITTEN = "overwritten"  # In an item's report: the meters that it has assigned anew.
 _REPLACED = "replaced"  # This ends the label of a place within an object that the items replace.
 
 # An effect is a holder's path, the changed key, the new value, and the old value if it is a scalar.
@@ -90,10 +94,11 @@ class Findings:
         self.next_trials: dict[str, int] = {}
         # Items that change all variables of one of these lists depend on each other.
         self.dependences: list[list[Path]] = []
+        self.tallies: dict[str, Known] = {}  # by call
 
         self.rounds = collections.Counter[str]()  # the number of rounds so far, by call
         self.set_up = set[str]()  # the names of variables whose changes have stayed on this worker
-        self.has_threads = False
+        self.threads: dict[CodeType, set[int]] = {}  # See `note_threads`.
         self.changes_inputs = False
 
 
@@ -127,7 +132,8 @@ class SideEffects:
         self._final: Values | None = None  # the values after all items, if all ran here in order
         self._merged: Values = {}  # what `review` has found for `finish` to assign
         self._has_unshared = False  # whether an item has made a change that cannot be sent
-        self._is_ahead = False  # True while an item runs with advanced counters and has not raised.
+        self._tallies = Tallies(self.census, self.findings.tallies.setdefault(self.call, {}))
+        self._doubts: list[Doubts] = []  # those of the items of a trial
         self._inputs: dict[int, Backup] = {}  # the original inputs that items changed in place
         self._written: set[Holder] = set()  # large tensors, of which the census has no copy
         self._activations: set[Place] = set()  # where a single worker has put large values
@@ -150,11 +156,17 @@ class SideEffects:
         if inherits:
             assign_all(self._latest)
         self._latest = {}  # What the item replaces is freed at once.
-        self.findings.has_threads |= runs_in_threads()
-        with self._with_original_input(number):
+        note_threads(self.findings.threads)
+        with self._with_original_input(number), self._tallies.item(number, self._runs_in_order):
             yield report
 
         changed = self.census.changed(self._is_thorough)
+        self._tallies.note_copies()
+        if doubts := self._tallies.doubts:  # The changes may hold stand-ins, and will be discarded.
+            self._doubts.append(doubts)
+            places = (each for each in differences_in(changed) if _can_undo(each[0]))
+            assign_all(recorded_at(each for each in places if not self._may_be_threads(*each)))
+            changed = self.census.changed(self._is_thorough)
         if not self._is_alone and (tables := _undo_tables(changed)):
             report.update(tables=tables, is_cumulative=False)  # See witness.py.
         effects = self._take_back(changed, report)
@@ -163,8 +175,11 @@ class SideEffects:
             self._final = self._latest
         if self._latest or inherits:
             report.update(effects=effects, is_cumulative=is_in_order)
-            if self.findings.dependences:
-                report.update(dependences=self.findings.dependences)
+        if self.findings.dependences and (doubts or "effects" in report):
+            report.update(dependences=self.findings.dependences)
+        for name, found in (DOUBTS, doubts), (_OVERWRITTEN, self._tallies.replaced):
+            if found:
+                report.update({name: found, "is_cumulative": False})  # See witness.py.
 
     @contextlib.contextmanager
     def in_order(self, is_repeat: bool) -> Iterator[None]:
@@ -213,24 +228,32 @@ class SideEffects:
         backup.restore()
 
     def _without_logs(self) -> contextlib.AbstractContextManager[None]:
-        if self.findings.has_threads:  # Another thread's lines would be lost.
-            return contextlib.nullcontext()
-        return without_logs(each.value for each in self.census.holders.values())
+        holders = (x for x in self.census.holders.values() if not self._may_be_threads(x, WHOLE))
+        return without_logs((each.value for each in holders), bool(self.findings.threads))
+
+    @functools.cached_property
+    def _reach(self) -> ThreadReach:
+        return ThreadReach(self.census, self.findings.threads)
+
+    def _may_be_threads(self, holder: Holder, key: Hashable) -> bool:
+        """Whether another thread may be using a place. Kept state is the same on all workers."""
+        if not (self.findings.threads and self._reach.has(holder, key)):
+            return False
+        return holder.path()[0] not in self.registry.objects
 
     @contextlib.contextmanager
     def calling(self, report: Changes) -> Iterator[None]:
-        """Surrounds the script's function, and ignores its error while counters are advanced.
+        """Surrounds the script's function, and ignores an error that a tally has caused.
 
         In a call of a replicated actor, the error goes into the `report`, for `finish` to raise."""
         try:
             yield
         except Exception as error:
-            if self._is_ahead:
-                self._is_ahead = False
-            elif self.workers.call and self.workers.call.is_answer(error):
-                report["failure"] = Failure.of(error)
-            else:
+            if self._tallies.explain(error):
+                return
+            if not (self.workers.call and self.workers.call.is_answer(error)):
                 raise
+            report["failure"] = Failure.of(error)
 
     def _take_back(self, changed: list[Holder], report: Changes) -> list[Effect]:
         """Undoes an item's changes and returns them, except for those that must stay."""
@@ -264,7 +287,8 @@ class SideEffects:
             ]
             is_undone = self._report_unshared(unshared, large, list(orders), report)
             if is_undone:  # A flag and what it stands for are made again together.
-                staying = setups = [place for place in setups if not _can_undo(place[0])]
+                setups = [place for place in setups if not _can_undo(place[0])]
+                staying = setups + [place for place in staying if self._may_be_threads(*place)]
 
         self._latest = {place: new for place, new in values.items() if place not in staying}
         effects = [
@@ -299,11 +323,11 @@ class SideEffects:
                 )
             self._warn(staying + orders, AsUnderTorchrun("changed on one worker only, the leader"))
             return False
-        if self.findings.has_threads and not self._is_alone:
+        of_threads = [place for place in staying if self._may_be_threads(*place)]
+        if not self._is_alone:
             problem = "may not reach the others, since a thread of the script may be using it"
-            self._warn(staying, NotChecked(f"changed on one worker only, and {problem}"))
-        if self.findings.has_threads:  # The changes may be that thread's.
-            staying = []
+            self._warn(of_threads, NotChecked(f"changed on one worker only, and {problem}"))
+        staying = [place for place in staying if place not in of_threads]
         if names := _names(staying + large + orders):
             report.update({_UNSHARED: listed(names), "is_cumulative": False})  # See witness.py.
             self._has_unshared = True
@@ -323,7 +347,7 @@ class SideEffects:
         """Returns the places whose changes stay on this worker instead of being undone and sent.
 
         Such a change cannot be undone, or belongs with one that cannot, as a flag with a hook."""
-        with_objects = {holder for holder, _ in objects}
+        with_objects = {holder for holder, key in objects if not self._may_be_threads(holder, key)}
         has_new_objects = any(type(holder) is not Cursor for holder in with_objects)
         flags = {place for place, value in values.items() if type(value) in (bool, str)}
         with_data = {holder.owner() for holder, _ in values.keys() - flags}
@@ -337,7 +361,7 @@ class SideEffects:
             if type(holder) is Array and not holder.recorded:
                 self._written.add(holder)
                 return self.count > 1
-            if self.findings.has_threads and holder.path()[0] not in self.registry.objects:
+            if self._may_be_threads(holder, key):
                 return True
             # A flag may say that this process has set something up, such as a hook.
             is_latch = holder.is_namespace or isinstance(holder.value, torch.nn.Module)
@@ -364,13 +388,16 @@ class SideEffects:
         self._merged = {}
         if any("failure" in each for each in reports):
             return True
+        if observe and not reports[-1].get("is_cumulative"):
+            if self._are_doubted([each.get(DOUBTS, {}) for each in reports]):
+                return False
         if not any("effects" in each for each in reports):
             return True
         is_complete = not needs_merging(reports)
         if is_complete and self._final is not None:
             self._merged = self._final
             # After its first step, a single worker repeats no item, and needs no old values.
-            is_single = self.workers.count == 1 and not self.findings.has_threads
+            is_single = self.workers.count == 1 and not self.findings.threads
             if self.kind == RoundKind.accumulate and is_single:
                 self.census.unrecorded |= self._activations
             return True
@@ -378,8 +405,9 @@ class SideEffects:
         if self._is_thorough is None:
             self.census.update(is_thorough=False)
         unknown = self._unpack(reports)
-        if observe and not is_complete and not self._are_independent(observe):
-            return False
+        if observe and not is_complete:
+            if not self._are_independent(observe) or self._has_reset(reports):
+                return False
         self._merged = self._merge()
         if observe:
             problem = (
@@ -388,6 +416,22 @@ class SideEffects:
             self.workers.warn_once(unknown, AsUnderTorchrun(problem))
         return True
 
+    def _are_doubted(self, by_item: list[Doubts]) -> bool:
+        lasting = [[path] for path in self._tallies.settle(by_item)]
+        self.findings.dependences += [x for x in lasting if x not in self.findings.dependences]
+        return any(by_item)
+
+    def _has_reset(self, reports: list[Changes]) -> bool:
+        """Whether an item has overwritten a sum that another item has changed too."""
+        found = False
+        for place, label in self._labels.items():
+            resets = [label in each.get(_OVERWRITTEN, ()) for each in reports]
+            if any(resets) and "sum" in self._rules_of(place):
+                changes = (each is not _old(place) for each in self._by_item.get(place, ()))
+                found |= sum(map(any, zip(resets, changes))) > 1
+        is_possible = any(_OVERWRITTEN in each for each in reports)
+        return is_possible and any(self.workers.of_shards(found))
+
     def shared_dependence(self, reports: list[Changes]) -> str:
         """Returns why the items need their order, or "", from their reports alone.
 
@@ -395,7 +439,8 @@ class SideEffects:
         known = [labels for each in reports for labels in each.get("dependences", ())]
         names = {}
         for report in reports if known else ():
-            for path, key, *_ in report.get("effects", ()):
+            doubted = [(path[:-1], path[-1]) for path in report.get(DOUBTS, ())]
+            for path, key, *_ in (*report.get("effects", ()), *doubted):
                 with contextlib.suppress(KeyError):
                     holder = self.census.find(path)
                     names[_label(holder, path, key)] = holder.name(key)
@@ -502,6 +547,7 @@ class SideEffects:
         for place, label in labels.items():
             is_due |= label not in findings.rules
             findings.rules[label] = self._rules_of(place)
+            is_due |= self._is_tally(place, findings.rules) and label not in self._tallies.known
         doubtful = [place for place in labels if not _is_trl_sum(*place)]
 
         # The first round of a kind may set things up, so the second has a trial too.
@@ -514,7 +560,7 @@ class SideEffects:
                 return not knows
             findings.next_trials[self.kind.name] = next_trial
             culprits = self._hold_trial(observe, count, doubtful)
-            if any(self.workers.of_shards(bool(culprits))):
+            if any(self.workers.of_shards(bool(culprits or self._doubts))):
                 findings.dependences += ([_label(h, h.path(), k) for h, k in x] for x in culprits)
                 # Some culprits may be innocent, and go on changing without the others.
                 findings.next_trials[self.kind.name] = 0
@@ -522,34 +568,51 @@ class SideEffects:
             is_due = False
         return not any(self.workers.of_shards(any(map(self._is_open, self._by_item))))
 
+    def _is_tally(self, place: Place, rules: dict[Path, list[str]]) -> bool:
+        holder, key = place
+        label = self._labels[place]
+        if label[-1] != key or "sum" not in rules[label] or place not in self._by_item:
+            return False
+        is_list = key == WHOLE and type(holder.value) is list
+        return (is_list or type(_old(place)) in (int, float)) and not _is_trl_sum(*place)
+
     def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> list[list[Place]]:
         """Computes the first `count` items in order, and keeps the merge rules that are right.
 
-        Returns the groups of places through which items depend on each other."""
-        observed = self._changes_in_order(observe, count)
-        if observed is None:
-            return [places]
+        Returns the groups of places through which items depend on each other. If it leaves
+        `_doubts` instead, the items have read a tally that they will know in the next round."""
+        self._doubts = []
+        results, observed = self._changes_in_order(observe, count)
         # A trial must compare the items in order with the same items alone.
         has_own_batches = any(self.workers.of_shards(has_unrepeatable_data()))
         own = self._changes_alone(observe, count) if has_own_batches else []
+        rules = self.findings.rules.copy()
         unmerged = {}
         for place in self._by_item.keys() & places:
             old = _old(place)
+            label = self._labels[place]
             values = [each.get(place, old) for each in own] or self._by_item[place][:count]
-            results = predictions(self._rules_of(place), old, values)
+            merged = predictions(rules[label], old, values)
             right = observed.get(place, old)
-            rules = [name for name in results if _agree(place, results[name], right)]
-            self.findings.rules[self._labels[place]] = rules
-            if not rules and not self._is_discarded(place[0]):
+            rules[label] = [name for name in merged if _agree(place, merged[name], right)]
+            if self._is_tally(place, rules):
+                self._tallies.learn(label, old, self._by_item[place])
+            else:
+                self._tallies.known.pop(label, None)
+            if not rules[label] and not self._is_discarded(place[0]):
                 unmerged[place] = values
 
-        sums = [place for place in places if self._rules_of(place) == ["sum"]]
-        if (counters := self._advance_counters(observe, sums)) is not None:
-            return [counters or places]
+        needs_order = self._differ_alone(observe, results) or self._has_unshared
+        if any(self.workers.of_shards(bool(self._doubts))):
+            self._are_doubted([{}, *self._doubts])
+            return []
+        if needs_order:
+            return [places]
+        self.findings.rules.update(rules)
         # Some places change only when one item follows another.
         hidden = {each for each in observed if each not in self._labels and not _is_trl_sum(*each)}
         if any(self.workers.of_shards(bool(hidden))):
-            if hidden.intersection(self._changes_in_order(observe, count) or ()):
+            if hidden.intersection(self._changes_in_order(observe, count)[1]):
                 return [places]
         return [[place] for place in self._repeatable(observe, count, unmerged)]
 
@@ -581,19 +644,23 @@ class SideEffects:
             return False
         return (parent, holder.key) in self._by_item
 
-    def _changes_in_order(self, observe: Observe, count: int) -> Values | None:
-        """Returns what the first `count` items change in order, or None if that alters a result."""
+    def _changes_in_order(self, observe: Observe, count: int) -> tuple[list[object], Values]:
+        """Returns the results of the first `count` items in order, and what they change."""
         with self._repeating():
             self._runs_in_order = True
-            in_order = [observe(number) for number in range(count)]
-            observed = self._latest
+            results = [observe(number) for number in range(count)]
             self._runs_in_order = False
-            for number in sorted({1, count - 1}):
+        return results, self._latest
+
+    def _differ_alone(self, observe: Observe, in_order: list[object]) -> bool:
+        """Whether an item has another result if it does not follow the earlier items."""
+        with self._repeating():
+            for number in sorted({*range(1, min(_TRIAL_ITEMS, len(in_order))), len(in_order) - 1}):
                 alone = observe(number)
                 # A result that does not even repeat, as with a clock, proves nothing.
                 if alone != in_order[number] and alone == observe(number):
-                    return None
-        return None if self._has_unshared else observed
+                    return True
+        return False
 
     def _changes_alone(self, observe: Observe, count: int) -> list[Values]:
         """Returns the changes that each of the first `count` items makes on this worker."""
@@ -603,28 +670,6 @@ class SideEffects:
                 observe(number)
                 changes.append(self._latest)
         return changes
-
-    def _advance_counters(self, observe: Observe, sums: list[Place]) -> list[Place] | None:
-        """Returns counters that will change a result only later, as at the end of a warm-up."""
-        ahead = {place: _old(place) + _FAR_AHEAD for place in sums if type(_old(place)) is int}
-        most = max(self.workers.of_shards(len(ahead)))
-        if not most:
-            return None
-        with self._repeating():
-            present = observe(0)
-            assign_all(ahead)  # The advance is undone with the item's own changes.
-            self._is_ahead = True
-            later = observe(0)
-            has_failed = not all(self.workers.of_shards(self._is_ahead))
-            self._is_ahead = False
-            if not has_failed and later != present == observe(0):
-                return list(ahead)
-        # An index must not hide another counter's threshold.
-        for index in range(most) if has_failed and most > 1 else ():
-            found = self._advance_counters(observe, list(ahead)[index : index + 1])
-            if found is not None:
-                return found
-        return None
 
     def _warn(self, places: list[Place], problem: Notice) -> None:
         self.workers.warn_once(_names(places), problem)
@@ -646,7 +691,8 @@ def _can_undo(holder: Holder) -> bool:
 
 def needs_merging(reports: list[Changes]) -> bool:
     """Whether items have had side effects without seeing each other's."""
-    return any("effects" in each for each in reports) and not reports[-1].get("is_cumulative")
+    has_effects = any("effects" in each or DOUBTS in each for each in reports)
+    return has_effects and not reports[-1].get("is_cumulative")
 
 
 def _moves_on(holder: Holder, key: Hashable) -> bool:

@@ -47,6 +47,7 @@ def migrate(saved: ValueReader, registry: StateRegistry) -> None:
         surroundings.setdefault("effects", ({}, {}))
         surroundings.setdefault("order", ([], {}))
         surroundings.setdefault("batch_makers", {})
+        surroundings.setdefault("tallies", {})
         for name in ("addresses", "bindings", "offsets"):
             surroundings.setdefault(name, [])
 

@@ -193,6 +193,7 @@ class Surroundings:
             "constants": self.constants.save(),
             "effects": (self.findings.rules, self.findings.next_trials),
             "order": (self.findings.dependences, self.ordering.streaks),
+            "tallies": self.findings.tallies,
         }
 
     def seek(self, saved: StateDict) -> None:
@@ -215,6 +216,7 @@ class Surroundings:
         self._goal = {}
         _, self.findings.next_trials = saved["effects"]
         self.findings.dependences, self.ordering.streaks = saved["order"]
+        self.findings.tallies = saved["tallies"]
         if saved["census"]:
             failed += self._found.load(Found(**saved["census"]))
             self._found.goal = None

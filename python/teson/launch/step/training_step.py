@@ -32,6 +32,7 @@ from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import (
     ValueWriter,
     all_from_bytes,
+    as_data,
     change_marker,
     digest,
     is_data,
@@ -56,7 +57,7 @@ from .rounds import (
     sum_in_order,
 )
 from .sharding import ParameterSharding
-from .side_effects import SideEffects, needs_merging, unshared_in
+from .side_effects import DOUBTS, SideEffects, needs_merging, unshared_in
 
 _LATE = "changed late"  # In an item's report: a parameter whose summed gradient is incomplete.
 
@@ -93,6 +94,7 @@ class TrainingStep:
         compares = workers.count > 1 and (is_suspect or is_power_of_two(workers.step))
         self._isolation = ItemIsolation(self._index, call, may_write=False, compares=compares)
         self._isolation.keeps_writes = not workers.may_restart
+        self._isolation.is_single = workers.keeps_writes
         self._sparse = SparseGradients(registry, is_sharded=sharding is not None)
         # `_is_explained` says whether `teson replay` examines this step.
         self._is_explained = workers.replayed_step == workers.step + 1
@@ -206,6 +208,8 @@ class TrainingStep:
     def repeat(self, item: Item) -> list[str]:
         """Computes a lane's first item twice, and returns the parameters whose gradients differ."""
         assert item.gradient is not None and item.is_first
+        if self._isolation.is_single and not self._ordered:
+            self._isolation.copy_buffers(bytes_max=math.inf)
         found = []
         for _ in range(2):
             self.compute(item._replace(listener=None))
@@ -225,7 +229,8 @@ class TrainingStep:
 
     def _run(self, item: Item) -> bytes:
         routed = routing.Routing(self._experts.layers)
-        with self._effects.item(item.number) as effects, self._isolation.item() as changes:
+        number = item.number
+        with self._effects.item(number) as effects, self._isolation.item(number) as changes:
             with self.gradients.collecting(item) as unused, routed.counting():
                 value = None
                 with accelerators.microbatch(item.number, changes), self._effects.calling(effects):
@@ -242,6 +247,8 @@ class TrainingStep:
         totals = routed.totals() if self._experts.layers else None
         if totals is not None and self._workers.split_degree > 1:
             totals[2:] = split_group.current.sum(totals[2:])  # the tokens of each expert
+        if DOUBTS in effects:
+            value = as_data(value)
         result = value, changes | effects, unused, totals, rows
         return ValueWriter(result, f"the value of {self._call}").to_bytes()
 
@@ -295,13 +302,14 @@ class TrainingStep:
             return False
         return needs_merging(self._changes) or bool(self._cause_in_model())
 
-    def _cause_in_model(self) -> str:
+    def _cause_in_model(self, counts_writes: bool = True) -> str:
         for report in self._changes:
             if USE in report:
                 return f"{report[USE]} uses .grad in a microbatch"
             if _LATE in report:
                 return f"a second backward() changes the gradient of {report[_LATE]}"
-        return written_in(self._changes) or unshared_in(self._changes)
+        written = written_in(self._changes) if counts_writes else ""
+        return written or unshared_in(self._changes)
 
     @property
     def cause_of_order(self) -> str:
@@ -316,7 +324,8 @@ class TrainingStep:
         Returns the new results if there are any. Under --shards, it is a collective."""
         self._is_explained = False
         is_divided = self._workers.may_restart and not self._ordered
-        is_exact = not (is_divided and self._cause_in_model())
+        counts_writes = not self._isolation.has_kept_all(len(self._items))
+        is_exact = not (is_divided and self._cause_in_model(counts_writes))
         if is_exact and self._effects.review(self._changes, self._observe):
             return None
         if not self._take_later:

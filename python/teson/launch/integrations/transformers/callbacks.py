@@ -2,7 +2,7 @@
 
 Reporting events, such as `on_log`, run on the leader, and all workers then get the callbacks'
 changes. Any other event may change the model, and so runs on every worker, with
-`is_world_process_zero` true only on the leader.
+`is_world_process_zero` true only on the leader. `on_substep_end` is part of its microbatch.
 """
 
 # transformers has few type annotations.
@@ -31,7 +31,6 @@ from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
-from teson.launch.state.variables import is_user_object
 from teson.notices import NotChecked
 
 from .guarded_state import GuardedState
@@ -40,7 +39,7 @@ from .trackers import Trackers, is_tracker
 _REPORTING = ("on_log", "on_save", "on_evaluate", "on_predict")
 _BEGINNING = ("on_init_end", "on_train_begin")
 # These events are too early or too frequent for the workers to synchronize after them.
-_UNSYNCHRONIZED = ("on_init_end", "on_substep_end", "on_prediction_step")
+_UNSYNCHRONIZED = ("on_init_end", "on_prediction_step")
 
 
 def _handles(callback: TrainerCallback, event: str) -> bool:
@@ -98,6 +97,28 @@ class JobCallbackHandler(CallbackHandler):
         # `entering` has the saved values that this event must see on a restarted worker.
         self.epoch_start: StateDict = {}
         self.entering: StateDict | None = None
+        self.substeps: list[StateDict] = []  # the results of `end_microbatch` that are yet to apply
+
+    def end_microbatch(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl
+    ) -> StateDict:
+        """Calls `on_substep_end` within an item, and returns the flags that it has changed."""
+        before = {name: flag for name, flag in vars(control).items() if type(flag) is bool}
+        roles = state.is_world_process_zero, state.is_local_process_zero
+        state.is_world_process_zero = state.is_local_process_zero = True  # as any guard in an item
+        after = vars(super().call_event("on_substep_end", args, state, control))
+        changed = {name: after[name] for name in before if after[name] != before[name]}
+        state.is_world_process_zero, state.is_local_process_zero = roles
+        vars(control).update(before)
+        return changed
+
+    def on_substep_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **details: Any
+    ) -> Any:
+        if current.runner().is_local:
+            return super().on_substep_end(args, state, control, **details)
+        vars(control).update(self.substeps.pop(0) if self.substeps else {})
+        return control
 
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **details: Any
@@ -127,15 +148,6 @@ class JobCallbackHandler(CallbackHandler):
         if event in _REPORTING:
             self._report(event, call, state, control, details)
             return control
-        if event == "on_substep_end":
-            runner.workers.warn_once(
-                [f"{type(each).__name__}.{event}" for each in filter(is_user_object, callbacks)],
-                NotChecked(
-                    "is called only after all microbatches of a step. It sees their whole gradient "
-                    "and their last changes, and they do not see its own. If that matters, use "
-                    "`teson torchrun`"
-                ),
-            )
         if event in _UNSYNCHRONIZED:
             with runner.locally(event, replicated=True):
                 return call(is_everywhere=True)

@@ -87,10 +87,11 @@ class TrainerRun(StateWithData):
         self.flops_per_token: int | None = None
         self._sizes: list[int] = []  # the kept tensors' sizes, for which `flops_per_token` holds
         self.losses = Losses()
-        # The following fields are used only during an item (`calls`, `logs`), an evaluation
-        # (`windows`, `preprocess`) or a save (`staging`).
+        # The following fields are used only during an item (`calls`, `logs`, `flags`), an
+        # evaluation (`windows`, `preprocess`) or a save (`staging`).
         self.calls: list[DeferredCall] | None = None
         self.logs: list[dict[str, Any]] = []
+        self.flags: StateDict = {}  # what `on_substep_end` has changed in the TrainerControl
         self.windows: EvaluationWindows | None = None
         self.preprocess: Any = None
         self.staging: str | None = None

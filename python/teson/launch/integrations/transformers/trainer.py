@@ -204,10 +204,16 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             run.microbatches = []
             gradient_state = self.accelerator.gradient_state
             syncs = gradient_state.sync_gradients
+            handler = self.callback_handler
+            has_substeps = handler.handles("on_substep_end")
 
             def compute(number: int) -> Any:
-                gradient_state._set_sync_gradients(number + 1 == len(batches))
-                return step(model, loaded(batches[number]), *others, **keywords)
+                is_last = number + 1 == len(batches)
+                gradient_state._set_sync_gradients(is_last)
+                loss = step(model, loaded(batches[number]), *others, **keywords)
+                if has_substeps and not is_last:
+                    run.flags = handler.end_microbatch(self.args, self.state, self.control)
+                return loss
 
             losses = self._teson_divide(RoundKind.accumulate, compute, batches)
             run.losses = Losses(losses, may_skip=type(inputs) is DeferredBatch)
@@ -289,15 +295,17 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
             self.__dict__.update(counters)
             run.calls = []
             run.logs = []
+            run.flags = {}
             with bf16_activations(self.args):
                 result = {"loss": function(number), "changes": run.calls, "logs": run.logs}
             run.calls = None
             self.__dict__.update(outside)
-            return result
+            return result | {"flags": run.flags} if run.flags else result
 
         if kind == RoundKind.accumulate:
             left = self.state.max_steps - self.state.global_step - 1
             results = runner.step(recorded, items, overlap=True, steps_left=left)
+            self.callback_handler.substeps = [each.get("flags", {}) for each in results]
         else:
             runner.registry.evaluating = [("trainer", self)]
             results = runner.run_round(kind, recorded, items, first)

@@ -76,6 +76,25 @@ for threads in (1, 2):
         raw = bytes(copy.view(torch.uint8).tolist())
         words = [int.from_bytes(raw[at : at + 8], "little") for at in range(0, len(raw) - 7, 8)]
         assert (sum(words) + sum(raw[8 * len(words) :]) - found) % 2**64 == 0
+
+# So are hashes. Their keys are the outputs of SplitMix64 for the seed 0.
+from teson.launch.tensor.elements import hashes
+def split_mix():
+    state = 0
+    while True:
+        state = z = (state + 0x9E3779B97F4A7C15) % 2**64
+        z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+        z = (z ^ z >> 27) * 0x94D049BB133111EB % 2**64
+        yield z ^ z >> 31
+keys = [key | 1 for key, _ in zip(split_mix(), range(2**16 + 3))]
+assert keys[:2] == [0xE220A8397B1DCDAF, 0x6E789E6AA1B965F5]
+for tensor, found in zip(tensors, hashes(tensors), strict=True):
+    copy = tensor.flatten().clone(memory_format=torch.contiguous_format)
+    raw = bytes(copy.view(torch.uint8).tolist()) + bytes(-copy.nbytes % 4)
+    words = enumerate(memoryview(raw).cast("i"))
+    total = sum(word * keys[at % 2**16] * keys[2**16 + at // 2**16] for at, word in words)
+    assert (total - found) % 2**64 == 0
+assert len(set(hashes(torch.eye(512).roll(shift, 0) for shift in range(9)))) == 9
 """
 CLIPPED = """
 import torch, teson

@@ -127,6 +127,26 @@ def test_sums_threads_and_buffers_of_microbatches_are_those_of_plain_python(case
     plain(case, [SCRIPTS / "restart_checks.py", "first_tally", "threads", "large_buffers"])
 
 
+@pytest.mark.slow
+def test_a_restart_restores_tables_and_moved_rows(case):
+    plain(case, [SCRIPTS / "restart_checks.py", "tables", "moved_rows"])
+
+
+@pytest.mark.slow
+def test_shards_with_different_buffers_stop_before_the_first_step(case):
+    (case.folder / "a.py").write_text(LOOP.format("model.centre += os.getpid()", ""))
+    text = launch(case, "run", ["a.py"], options=["--shards=2"], status=2).text()
+    assert "the shards of a replica have different tensors in model" in text, text
+
+
+@pytest.mark.soak
+def test_a_sliced_frozen_matrix_has_the_same_hash_on_one_worker(case):
+    frozen = "job.keep(table=torch.nn.Embedding.from_pretrained(torch.randn(1280, 1000)))"
+    (case.folder / "a.py").write_text(LOOP.format(frozen, ""))
+    launch(case, "run", ["a.py"], options=["--shards=2", "--steps=2"])
+    assert "not checked" not in launch(case, "run", ["a.py"]).text()
+
+
 @pytest.mark.soak
 def test_a_trainer_without_a_declared_method_is_refused(case):
     plain(case, [SCRIPTS / "restart_checks.py", "missing_names"])

@@ -150,20 +150,59 @@ for n in job.steps(range(9)):
 
 
 def long_lists():
-    """A data set is named only if a change inside it is not saved, or cannot be ruled out."""
+    """A change inside any entry is saved. A data set is named only if that cannot be ruled out."""
     code = """
-samples = [dict(x=torch.ones(2), ids=[1, 2]) for _ in range(2000)] * {}
+samples = [dict(x=torch.ones(2), ids=[1, 2]) for _ in range(2000)]
+{}
 for n in job.steps(range(9)):
     {}
     step(samples[1500]["x"] * sum(samples[1500]["ids"]))
 """
-    for change in ("pass", "samples[1500] = dict(x=samples[1500]['x'] + 1, ids=[1, 2])"):
-        text, is_same = after_restarts(code.format(1, change), [5])
-        assert is_same and "teson:" not in text, text
-    unseen = (1, "samples[1500]['x'] += 1"), (1, "samples[1500]['ids'][1] += 1"), (50, "pass")
-    for copies, change in unseen:
-        text, _ = after_restarts(code.format(copies, change), [5])
-        assert "`samples` is too long to be watched in full" in text, text
+    in_place = "samples[1500]['ids'][1] += 1"
+    for parts in (
+        ("", "samples[1500] = dict(x=samples[1500]['x'] + 1, ids=[1, 2])"),
+        ("", "samples[1500]['x'] += 1; samples[1400] = dict(samples[1400])"),
+        ("samples = dict(enumerate(samples))", in_place),
+        ("samples[:99] = range(99); samples += [[n] for n in range(70_000)]", in_place),
+        ("samples[1500]['all'] = samples", in_place),
+    ):
+        text, is_same = after_restarts(code.format(*parts), [3, 5])
+        assert is_same and "teson:" not in text, (parts, text)
+    text, _ = after_restarts(code.format("samples[1500]['x2'] = iter([])", "pass"), [5])
+    assert "`samples` has entries that cannot be watched" in text, text
+
+
+def tables():
+    import pandas  # noqa: F401
+
+    code = """
+import pandas
+history = pandas.DataFrame(columns=["step", "loss"])
+weights = pandas.DataFrame(dict(w=1.0, name=list("abc"), at=pandas.Timestamp(0)), index=[7, 3, 5])
+joined, series, alias = None, pandas.Series([1, 2], name="s"), weights
+for n in job.steps(range(9)):
+    step(rows[:2] * weights["w"].sum())
+    history.loc[len(history)] = n, 0.5
+    weights.loc[3, "w"] += n
+    series[0] += n
+    joined = pandas.concat([joined, weights.set_index("name", append=True)])
+for each in history, alias, series, joined:
+    print("RESULT", repr(each.to_csv()), repr(str(each.dtypes)))
+"""
+    text, is_same = after_restarts(code, [3, 5])
+    assert is_same and "teson:" not in text, text
+
+
+def moved_rows():
+    """A frozen parameter keeps its values, but not their order."""
+    code = """
+job.keep(table=(table := torch.nn.Embedding.from_pretrained(torch.eye(4))))
+for n in job.steps(range(9)):
+    step(table.weight[0] * rows[:4])
+    table.weight.data.copy_(table.weight.roll(1, 0))
+"""
+    text, is_same = after_restarts(code, [5])
+    assert is_same and "teson:" not in text, text
 
 
 def dynamic_rope():

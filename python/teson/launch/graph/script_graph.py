@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from typing import Any
 
 from teson.launch import Refusal, StateDict
@@ -15,7 +15,7 @@ from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import memory_of
 
-from . import kept_data, kinds
+from . import kept_data, kinds, tables
 from .kept_data import DataPath
 from .reader import ABSENT
 from .script_originals import ScriptOriginals
@@ -35,6 +35,8 @@ class _GraphUnpacker(Unpacker):
     def _build(self, kind: str, head: Any = MISSING, body: Any = None, *options: Any) -> Any:
         if kind in ("graph", "filled"):
             return self._roots[head]
+        if kind == "pandas":
+            return tables.build(*self._unpack(head))
         return super()._build(kind, head, body, *options)
 
 
@@ -77,6 +79,11 @@ class ScriptGraph(FoundState):
         self._packer = None
         assert packer
         return found, packer.result()
+
+    def _unwatched_parts(self, holder: Holder) -> Iterable[tuple[Hashable, object]]:
+        if tables.is_table(holder.value):
+            return [(WHOLE, tables.parts_of(holder.value))]
+        return super()._unwatched_parts(holder)
 
     def _new_packer(self) -> Packer:
         self._packer = GraphPacker(self._census, self._registry, self.originals, self.bytes_max)
@@ -130,7 +137,9 @@ class ScriptGraph(FoundState):
         """An equal object that this worker has made on its way stays: a generator may hold it."""
         if key == WHOLE and value is holder.value and type(holder) is not Table:
             return  # The graph has filled it.
-        if id(value) in self._shared and (holder, key) not in self._touched:
+        if tables.is_table(holder.value):
+            holder.value.__init__(value)
+        elif id(value) in self._shared and (holder, key) not in self._touched:
             holder.assign(key, value)
         else:
             super()._assign(holder, key, value)

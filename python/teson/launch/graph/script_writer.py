@@ -19,12 +19,12 @@ from teson.launch.state.census import Census, runs_in_threads
 from teson.launch.state.holders import MEMBERS_MAX, MISSING, WHOLE, Cursor, Holder
 from teson.launch.state.packing import Credential, NotData, Packed, Packer, TooLarge
 from teson.launch.state.registry import StateRegistry
-from teson.launch.state.values import memory_of
+from teson.launch.state.values import leaves_of, memory_of
 from teson.launch.state.variables import ATOMS, is_user_object
 from teson.launch.tensor.elements import is_ordinary
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
-from . import kinds, memory
+from . import kinds, memory, tables
 from .kept_data import all_data
 from .originals import Name, Original, Role, is_array, is_value
 from .script_originals import ScriptOriginals, is_in_census
@@ -221,13 +221,22 @@ class GraphPacker(Packer):
         self._rules = _Rules(has_queues=is_scripts_own(holder) and not self._has_threads)
         if key == WHOLE and id(holder.value) in self.filled and self._originals.of(holder.value):
             return "filled", None, self._add_root(holder.value)
+        if tables.is_table(holder.value) and not leaves_of(holder.path()):
+            return self._pack_table(value)
         return super()._entry(holder, key, value)
+
+    def _pack_table(self, table: object) -> Packed:
+        if (parts := tables.exact_parts_of(table)) is None:
+            raise NotData(table)
+        return "pandas", self._numbers.setdefault(id(table), len(self._numbers)), self._pack(parts)
 
     def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
         """A value that the graph cannot hold is taken apart, which finds the part to blame."""
         if type(value) not in ATOMS and value is not MISSING:
             with contextlib.suppress(NotData):
                 return "graph", None, self._add_root(value)
+        if tables.is_table(value):
+            return self._pack_table(value)
         return super()._pack(value, is_temporary)
 
     def _add_root(self, root: object) -> int:

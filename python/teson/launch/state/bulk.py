@@ -6,6 +6,7 @@ import math
 import pickle
 import zlib
 from collections import UserDict, deque
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -16,6 +17,7 @@ import torch
 from .values import is_data, sampled, stamp
 
 _BULK_BYTES_MIN = 1 << 20
+_ENTRY_BYTES_MAX = 1 << 14  # A larger entry may have a part that all entries share.
 QUICK_BYTES_MAX = 16 << 20  # A checksum of so many takes about a tenth of a second.
 
 
@@ -35,6 +37,13 @@ class _Summer(pickle.Pickler):
         self.checksum = Checksum(crc=0, size=0)
         self._bytes_max = bytes_max
 
+    def sum(self, value: object) -> Checksum | None:
+        try:
+            self.dump(value)
+        except Exception:
+            return None
+        return self.checksum
+
     def write(self, data: bytes) -> None:
         crc, size = self.checksum
         self.checksum = Checksum(zlib.crc32(data, crc), size + len(data))
@@ -47,6 +56,8 @@ class _Summer(pickle.Pickler):
             return NotImplemented
         if isinstance(leaf, torch.Tensor):
             return tuple, (id(leaf), leaf._version)
+        if isinstance(leaf, numpy.memmap):  # Its file has its elements.
+            return tuple, (id(leaf),)
         if isinstance(leaf, (numpy.ndarray, numpy.generic)) and not leaf.dtype.hasobject:
             return tuple, (leaf.tobytes(),)
         if isinstance(leaf, (dict, UserDict)):
@@ -56,14 +67,25 @@ class _Summer(pickle.Pickler):
         return tuple, (str(leaf) if isinstance(leaf, PurePath) else vars(leaf),)
 
 
+class _PartialSummer(_Summer):
+    skipped: Container[int] = ()  # the ids of objects to leave out, at several times the cost
+
+    def persistent_id(self, value: object) -> int | None:
+        return id(value) if id(value) in self.skipped else None
+
+
 def checksum_of(value: object, bytes_max: float = math.inf) -> Checksum | None:
     """Returns the checksum, or None for a value over `bytes_max`, a cycle or a native object."""
-    summer = _Summer(bytes_max)
-    try:
-        summer.dump(value)
-    except Exception:
-        return None
-    return summer.checksum
+    return _Summer(bytes_max).sum(value)
+
+
+def checksum_of_entry(value: object, watched: Container[int]) -> int | None:
+    """Returns a checksum that may leave out the objects with the `watched` ids."""
+    if not (found := checksum_of(value, _ENTRY_BYTES_MAX)):
+        summer = _PartialSummer(math.inf)
+        summer.skipped = watched
+        found = summer.sum(value)
+    return hash(found) if found else None
 
 
 class UnchangedData:

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from teson.launch import NamedObjects, Refusal
-from teson.launch.tensor.elements import checksums
+from teson.launch.tensor.elements import checksums, hashes, is_ordinary
 
 from .model_index import ModelIndex
 from .registry import UncomparedState, saves_no_attributes, state_of
@@ -109,6 +109,11 @@ class ComparedState:
                 ) from None
             self.outlines[f"the state of {name}"] = outline.finish()
             self._tensors[name] = outline.tensors
+
+    def unsharded_digests(self) -> Digests:
+        """Returns a digest of those tensors of each object that every shard has whole."""
+        tensors = self._tensors.items()
+        return {name: digest(hashes(filter(is_ordinary, each))) >> 1 for name, each in tensors}
 
     def tensor_digests(self, all_tensors: bool) -> Digests:
         """Returns a digest of each object's tensors, or of the eighth that is due in this step."""

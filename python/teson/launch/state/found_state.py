@@ -12,7 +12,7 @@ import collections
 import contextlib
 import dataclasses
 import os
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -24,7 +24,7 @@ from teson.launch import Refusal
 from teson.launch.runtime import environment, lazy_imports
 
 from .between_loops import BetweenLoops
-from .bulk import QUICK_BYTES_MAX, Checksum, checksum_of
+from .bulk import checksum_of_entry
 from .census import HOLDERS_MAX, Census, Place
 from .holders import (
     HOOK_TABLES,
@@ -47,10 +47,9 @@ from .registry import GENERATORS, StateRegistry, UncomparedState, saves_no_attri
 from .secrets import may_be_secret
 from .stamps import NUMERIC, backward_hooks, stamp_of
 from .values import digest, is_data, leaves_of, memory_of
-from .variables import is_user_object
+from .variables import ATOMS, is_user_object
 
 _SAVED_BYTES_MAX = 256 << 20
-_SUMMED_ENTRIES_MAX = 65_536
 _TABLES = (dict, *FROZEN_DICTS)
 _CONTAINERS = (*_TABLES, list, tuple, set, collections.deque, torch.Tensor, numpy.ndarray)
 
@@ -86,8 +85,8 @@ class FoundState:
         self._between_loops = BetweenLoops(census, registry)
         # `_rebuilt` has, for each inner loop, the places assigned before the loop's latest start.
         self._rebuilt: dict[str, list[Place]] = {}
-        # `_checksums` has the checksums of long containers at the start of the outermost loop.
-        self._checksums: dict[Holder, Checksum | None] = {}
+        # `_checksums` has those of the `_unwatched_parts` at the start of the outermost loop.
+        self._checksums: dict[Holder, dict[Hashable, int | None]] = {}
 
     def enter_outermost_loop(self) -> None:
         """Takes the census, and marks what has changed since the script's first loop."""
@@ -96,7 +95,8 @@ class FoundState:
         self._census.update()
         for kept in self._registry.of_type(UncomparedState).values():
             kept.enter_loop()
-        self._checksums = {each: _checksum(each) for each in self._partly_entered()}
+        holders = self._census.holders.values()
+        self._checksums = {each: sums for each in holders if (sums := self._checksums_in(each))}
         self._between_loops.mark_changes()
         for path, changes in self._earlier_changes.items():
             with contextlib.suppress(KeyError):
@@ -128,6 +128,7 @@ class FoundState:
 
     def leave_outermost_loop(self) -> None:
         """Carries this loop's changes over to later checkpoints, since a restart skips the loop."""
+        self.mark_changes_inside()
         self._checksums.clear()
         self._rebuilt.clear()
         self._earlier_changes = collections.defaultdict(dict)
@@ -142,8 +143,6 @@ class FoundState:
 
         Raises Refusal if a parameter changes that is neither kept nor small enough to save."""
         self._mark_saved_whole()
-        if self.bytes_max > _SAVED_BYTES_MAX:
-            self._mark_changed_inside()
         packer = self._new_packer()
         packer.packs_functions = True
         found = Found(values=[], stamps=[], lost=[], process=os.getpid())
@@ -352,42 +351,38 @@ class FoundState:
                     failed.append(name)
         return failed
 
-    def _partly_entered(self) -> Iterator[Holder]:
-        """Yields the seemingly unchanged containers that are too long for the census to walk."""
-        for each in self._census.holders.values():
-            is_partial = each.size() > MEMBERS_MAX and each.children
-            if is_partial and not (each.changes or each.is_dormant or each.is_saved_whole):
-                yield each
+    def _unwatched_parts(self, holder: Holder) -> Iterable[tuple[Hashable, object]]:
+        """Returns the entries, by key, of a container that is too long for the census to walk."""
+        if holder.size() <= MEMBERS_MAX or isinstance(holder.value, set):
+            return ()
+        if type(holder) is Array:
+            return [(WHOLE, holder.value.tolist())]
+        is_list = type(holder) is Elements
+        return enumerate(holder.value) if is_list else (holder.recorded or holder.value).items()
 
-    def _mark_changed_inside(self) -> None:
-        """Has a long container saved whole, once only its checksum shows a change."""
-        for holder in list(self._partly_entered()):
-            if (first := self._checksums.get(holder)) and first != _checksum(holder):
-                keys = holder.recorded if type(holder) is Table else [WHOLE]
-                holder.changes.update(dict.fromkeys(keys, Change.STATE))
+    def _checksums_in(self, holder: Holder) -> dict[Hashable, int | None]:
+        parts = (each for each in self._unwatched_parts(holder) if type(each[1]) not in ATOMS)
+        watched = self._census.holders
+        return {k: checksum_of_entry(x, watched) for k, x in parts if k not in holder.children}
 
-    def cut_short(self) -> list[str]:
-        """Returns the names of the containers in which the census may have missed a change."""
+    def mark_changes_inside(self) -> list[str]:
+        """Marks the changes that only checksums show. Names the containers that may have more."""
+        self._mark_saved_whole()
         # If the census is full, its last holder shows where the walk has stopped.
         doubtful = list(self._census.holders.values())[HOLDERS_MAX - 1 :]
-        for holder in self._partly_entered():
-            first = self._checksums.get(holder)
-            if not first or first != _checksum(holder):
-                doubtful.append(holder)
+        for holder, first in self._checksums.items():
+            if holder.parent and not holder.is_saved_whole and WHOLE not in holder.changes:
+                now = self._checksums_in(holder)
+                changed = (key for key, old in first.items() if now.get(key, old) != old)
+                holder.changes.update(dict.fromkeys(changed, Change.STATE))
+                if None in first.values():
+                    doubtful.append(holder)
         return [each.name() for each in doubtful]
 
 
 def _is_method_of_optimizer(optimizer: object, value: Any) -> bool:
     is_method = type(value) is MethodType and value.__self__ is optimizer
     return is_method and issubclass(type(optimizer), torch.optim.Optimizer)
-
-
-def _checksum(holder: Holder) -> Checksum | None:
-    """Returns a long container's checksum, or None if it is too large or not plain data."""
-    if holder.size() > _SUMMED_ENTRIES_MAX:
-        return None
-    entries = holder.recorded.values() if type(holder) is Table else holder.value
-    return checksum_of(list(entries), QUICK_BYTES_MAX)
 
 
 def _code_of(hook: Any) -> object:

@@ -6,7 +6,7 @@ import ctypes
 import hashlib
 import random
 import weakref
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from teson.common.devices import host_chunks
 from teson.launch import NamedObjects, Refusal, StateDict
-from teson.launch.tensor.elements import checksums, dense
+from teson.launch.tensor.elements import checksums, dense, hashes
 from teson.launch.tensor.sharded_tensor import owner_of
 
 from .model_index import ModelIndex, Weights, tensors_of
@@ -36,6 +36,7 @@ from .values import (
 
 _EXTRA = "_extra_state"
 _WRAPPED_MAX = 64
+Constants = dict[str, tuple[int, int]]  # the checksum and the hash of each frozen parameter
 GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 
 
@@ -149,6 +150,10 @@ def _load_settings(module: Module, settings: StateDict) -> None:
             vars(module)[key] = value
 
 
+def _constants_of(frozen: Mapping[str, torch.Tensor]) -> Constants:
+    return dict(zip(frozen, zip(checksums(frozen.values()), hashes(frozen.values()))))
+
+
 class StateRegistry:
     """The kept objects by name. Frozen parameters that never changed are compared, not saved."""
 
@@ -161,9 +166,9 @@ class StateRegistry:
         self.evaluating: list[tuple[str, object]] = []
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches = weakref.WeakKeyDictionary[Module, set[str]]()
-        self._constants: dict[str, Digests] = {}  # checksums, by object and parameter
+        self._constants: dict[str, Constants] = {}  # by object
         self._originals: dict[str, OriginalTensors] = {}
-        self._retired: dict[str, tuple[weakref.ref[Any], Digests]] = {}
+        self._retired: dict[str, tuple[weakref.ref[Any], Constants]] = {}
         self._index: ModelIndex | None = None
         self._loops = 0
         self.accepts_new_objects = False  # whether a load leaves those as the script has made them
@@ -203,7 +208,7 @@ class StateRegistry:
         self.note_originals()
         if is_initial and isinstance(kept, Module):
             frozen = {key: p for key, p in kept.named_parameters() if not p.requires_grad}
-            self._constants[name] = dict(zip(frozen, checksums(frozen.values())))
+            self._constants[name] = _constants_of(frozen)
 
     def note_originals(self) -> None:
         """Remembers the tensors in kept containers, so that a restart can fill them in place."""
@@ -277,8 +282,11 @@ class StateRegistry:
         """Returns the tensors that require a gradient, with their names."""
         return self.index().trainable()
 
-    def fingerprint(self) -> Digests:
-        """Returns digests of all kept state, by their names in messages. Witnesses store them."""
+    def fingerprint(self, is_whole: bool = True) -> Digests:
+        """Returns digests of all kept state, by their names in messages. Witnesses store them.
+
+        Without `is_whole`, they sample long containers, and ignore the order within a tensor."""
+        summarize, turn = (hashes, None) if is_whole else (checksums, 0)
         digests: Digests = {}
         index = self.index()
         for name, kept in self.objects.items():
@@ -286,10 +294,10 @@ class StateRegistry:
                 state: object = index.weights.get(name)
                 if state is None:
                     with suppress(RecursionError):  # It contains itself.
-                        state = sampled(state_of(kept), 0, index.names_by_id)
+                        state = sampled(state_of(kept), turn, index.names_by_id)
                 tensors: list[torch.Tensor] = []
                 digests[f"the state of {name}"] = digest(state, tensors)
-                digests[f"the tensors of {name}"] = digest(checksums(tensors))
+                digests[f"the tensors of {name}"] = digest(summarize(tensors))
         return digests
 
     def check(self, in_graph: Container[object]) -> None:
@@ -312,8 +320,8 @@ class StateRegistry:
         weights = dict(self.index().weights)
         for name, tensors in weights.items():
             known = {key: value for key, value in self._constants[name].items() if key in tensors}
-            sums = checksums(tensors[key] for key in known)
-            constants = {key: now for key, now in zip(known, sums) if now == known[key]}
+            present = zip(known, hashes(tensors[key] for key in known))
+            constants = {key: known[key] for key, now in present if now == known[key][1]}
             self._constants[name] = constants
             weights[name] = {key: each for key, each in tensors.items() if key not in constants}
         return weights
@@ -340,7 +348,8 @@ class StateRegistry:
             modules = kept.named_modules() if isinstance(kept, Module) else ()
             states[name] = {
                 "tensors": changed[name],
-                "constants": self._constants[name],
+                "constants": {key: each[0] for key, each in self._constants[name].items()},
+                "hashes": {key: each[1] for key, each in self._constants[name].items()},
                 "gradients": {key: t.grad for key, t in tensors.items() if t.requires_grad},
                 "settings": {path: _settings_of(m, self.latches.get(m, ())) for path, m in modules},
             }
@@ -396,17 +405,18 @@ class StateRegistry:
         self, name: str, tensors: Weights, state: StateDict, source: ValueReader
     ) -> None:
         slots: dict[str, TensorSlot] = state["tensors"]
-        constants = self._constants[name] = state["constants"]
+        constants = state["constants"]
         if missing := {*slots, *constants} - tensors.keys():
             raise Refusal(
                 f"the run was saved with {name}.{min(missing)}, which the script has not made yet. "
                 f"Make all modules before the first step, or {self.remedy}"
             )
         different = tensors.keys() - {*slots, *constants}
-        for key in tensors.keys() - different:
-            tensor = tensors[key]
-            if key in constants and checksums([tensor]) != [constants[key]]:
+        self._constants[name] = _constants_of({key: tensors[key] for key in constants})
+        for key, (total, ordered) in self._constants[name].items():
+            if (total, ordered) != (constants[key], state.get("hashes", {}).get(key, ordered)):
                 different.add(key)
+        for key, tensor in tensors.items():
             slot = slots.get(key, tensor)
             if slot.shape != tensor.shape or slot.dtype != tensor.dtype:
                 different.add(key)

@@ -160,18 +160,19 @@ def restore_entries(entries: dict[str, Any], saved: dict[str, Any]) -> None:
         entries[key] = restore(entries.get(key), value)
 
 
-def sampled(value: Any, turn: int, names: dict[int, str]) -> object:
+def sampled(value: Any, turn: int | None, names: dict[int, str]) -> object:
     """Returns the part of a value that is compared between processes.
 
-    Each long list and dict is cut to its length, its end, and a part that moves with `turn`. An
-    address is replaced by its entry in `names`, since some optimizers save `id(parameter)`."""
+    Each long list and dict is cut to its length, its end, and a part that moves with `turn`, unless
+    that is None. An address becomes its entry in `names`: some optimizers save `id(parameter)`."""
     cls = type(value)
     if cls is int:
         return names.get(value, value)
-    if cls in (list, dict, collections.deque) and (size := len(value)) > SAMPLED_ABOVE:
+    is_sampled = turn is not None and cls in (list, dict, collections.deque)
+    if is_sampled and (size := len(value)) > SAMPLED_ABOVE:
         if cls is list:
             stride = size // _SAMPLE
-            return size, value[-_SAMPLE:], value[turn % stride :: stride]
+            return size, value[-_SAMPLE:], value[(turn or 0) % stride :: stride]
         entries = value.items() if cls is dict else value
         return size, list(itertools.islice(reversed(entries), _SAMPLE))
     if isinstance(value, dict):

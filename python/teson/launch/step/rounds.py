@@ -51,7 +51,8 @@ class Version:
     SHORT_EVALUATION_ROUNDS = 3  # An evaluation's window of batches takes several rounds.
     DEALT_BATCHES = 5  # Only the worker that computes a batch loads it.
     DEALT_SUBCLASSES = 6  # That holds for subclasses of DataLoader too.
-    LATEST = DEALT_SUBCLASSES
+    WHOLE_FINGERPRINTS = 7  # A witness covers all of the kept state, and its order.
+    LATEST = WHOLE_FINGERPRINTS
 
 
 class GradientListener(Protocol):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
+from teson.launch import Refusal
 from teson.launch.calls import Call
 from teson.launch.data import accelerators
 from teson.launch.data.dealing.dealer import Dealer
@@ -132,6 +133,8 @@ class ScriptState:
                 turn = self._workers.step + self._workers.empty_steps
                 self._compared = ComparedState(self._registry.objects, index, turn)
                 round_.claims |= self._compared.outlines
+                if not self._workers.step:
+                    self._compare_shards()
             values = self._run_in_call(call, round_) if call else self._workers.run(round_)
             self._rounds = self._rounds + 1
             self._compared = None
@@ -207,7 +210,8 @@ class ScriptState:
         if is_outermost and not self._saved:
             self._workers.leave_loop()
         if is_outermost and not self._saved and (was_replaying or self._workers.step > first_step):
-            self._last_digests = self._tensor_digests(all_tensors=True)
+            self._compare_shards()
+            self._last_digests = self._registry.fingerprint()
             self._last_sha256 = self._registry.weights_sha256()
 
     def _load(self, value: object, scope: LoopScope) -> None:
@@ -249,6 +253,7 @@ class ScriptState:
 
         It is called only at a boundary, and on all shards of a replica together. The tensors are
         not copies, so the script must not run until the caller has written them."""
+        self._compare_shards()
         dealt = self._dealer.save()  # It may load a batch, and so fill a cache.
         kept = self._registry.save()
         surroundings = self.surroundings.save()
@@ -283,15 +288,28 @@ class ScriptState:
         """Returns digests of all kept tensors, or of the tensors that are due in this step."""
         if len(self.position.frames) == 1:
             return self._last_digests
-        return self._tensor_digests(all_tensors or not self._compared)  # as in an empty step
+        is_whole = all_tensors or not self._compared  # as in an empty step
+        return self._compared_state().tensor_digests(is_whole)
 
-    def _tensor_digests(self, all_tensors: bool) -> Digests:
+    def _compared_state(self) -> ComparedState:
         registry = self._registry
-        compared = self._compared or ComparedState(registry.objects, registry.index(), step=0)
-        return compared.tensor_digests(all_tensors)
+        return self._compared or ComparedState(registry.objects, registry.index(), step=0)
+
+    def _compare_shards(self) -> None:
+        """Raises Refusal if the shards differ, since the native side compares only replicas."""
+        if self._workers.shards == 1:
+            return
+        first, *others = self._workers.of_shards(self._compared_state().unsharded_digests())
+        for name in first:
+            if any(each.get(name) != first[name] for each in others):
+                with self._workers.ending_at_refusal():
+                    raise Refusal(
+                        f"the shards of a replica have different tensors in {name}, such as a "
+                        "buffer from an unseeded generator. Seed it, or make it with job.once()"
+                    )
 
     def fingerprint(self) -> Digests:
-        return self._registry.fingerprint()
+        return self._registry.fingerprint(self.version >= Version.WHOLE_FINGERPRINTS)
 
     def weights_sha256(self) -> str:
         return (

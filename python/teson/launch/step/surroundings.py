@@ -166,13 +166,12 @@ class Surroundings:
     def save(self) -> StateDict:
         """Returns the data sources, and what the census has found."""
         self._update(is_thorough=True)
+        unwatched = self._found.mark_changes_inside()
         found, graph = self._found.save_with_graph()
         self._warn_of_losses(found)
         self._workers.warn_once(
-            self._found.cut_short(),
-            NotChecked(
-                "is too long to be watched in full. Changes inside its later entries are not saved"
-            ),
+            unwatched,
+            NotChecked("has entries that cannot be watched. Changes inside those are not saved"),
         )
         self._workers.warn_once(
             unrecorded_changes(),

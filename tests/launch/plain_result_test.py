@@ -474,6 +474,21 @@ trainer.train()
     assert "resumed from step 2" in text and "has changed from" not in text, text
 
 
+def test_a_rewind_to_another_output_dir_leaves_the_finished_model(case):
+    (case.folder / "a.py").write_text("""import os, tiny_trainer
+trainer = tiny_trainer.make(output_dir=f"out-{os.environ['RATE']}", save_strategy="no",
+                            learning_rate=float(os.environ["RATE"]))
+trainer.train()
+trainer.save_model()
+""")
+    first, second = (case.folder / f"out-{rate}/model.safetensors" for rate in ("0.01", "0.02"))
+    launch(case, "run", ["a.py"], sets=["checkpoint.every=4"], env=WITH_SCRIPTS | {"RATE": "0.01"})
+    finished = first.read_bytes()
+    options = ["--rewind=4", "--accept-changes"]
+    launch(case, "run", ["a.py"], options=options, env=WITH_SCRIPTS | {"RATE": "0.02"})
+    assert first.read_bytes() == finished != second.read_bytes()
+
+
 def test_edited_settings_are_named_and_applied_or_refused(case):
     def edit(**settings):
         settings["lr_scheduler_type"] = "constant"

@@ -14,29 +14,24 @@ from teson.launch.main_process.turns import key_of
 from teson.launch.runtime import notes, process
 
 
-def _pattern(folder: str) -> str:
-    """Returns a folder's name without the numbers and hashes that may differ between workers."""
-    return re.sub(r"[0-9a-f]{6,}|[0-9a-f]*\d[0-9a-f]*", "", folder)
+def _is_temporary(args: Any) -> bool:
+    """Each worker keeps its own temporary folder."""
+    return bool(re.search(r"/tmp\w{8}\b", os.fspath(args.output_dir).replace(os.getcwd(), "")))
 
 
 def agree_on_output_dir(args: Any) -> None:
-    """Points `args.output_dir` at the folder that the run's first worker has named.
-
-    A resume may choose another folder, if the name differs in more than its numbers. Each worker
-    keeps its own temporary folder."""
+    """Points `args.output_dir` at the folder that this session's first worker has named."""
     process.worker().end_listeners.add(_remove_links)
-    own = os.fspath(args.output_dir)
     key = key_of("output_dir")
-    if not re.search(r"/tmp\w{8}\b", own.replace(os.getcwd(), "")):
-        first = notes.agree((key, _pattern(own)), lambda: own)
-        _redirect(args, notes.agree(key, lambda: first, per_session=True))
+    if not _is_temporary(args):
+        _redirect(args, notes.agree(key, lambda: os.fspath(args.output_dir), per_session=True))
 
 
 def follow_output_dir(args: Any, folder: str) -> None:
-    """Adopts another worker's `folder`, if the folder exists and its name differs only in numbers.
+    """Adopts the running leader's `folder`, if it exists.
 
     Hosts that share `output_dir`, but not the run's folder, need this function."""
-    if _pattern(folder) == _pattern(os.fspath(args.output_dir)) and os.path.isdir(folder):
+    if os.path.isdir(folder) and not _is_temporary(args):
         _redirect(args, folder)
 
 

@@ -23,7 +23,7 @@ from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.streams import StreamPass
 from teson.launch.data.seeking import StreamSeeker
 from teson.launch.graph.kept_data import DataPath, StateWithData, assign_at, data_among, without
-from teson.launch.runtime import randomness
+from teson.launch.runtime import process, randomness
 from teson.launch.runtime.call_site import caller
 from teson.launch.state.attributes import NOT_STATE, attributes_of, load_attributes
 from teson.launch.state.model_index import tensors_of
@@ -342,7 +342,8 @@ class TrainerRun(StateWithData):
         given = FREE_SETTINGS if current.runner().workers.applies_edits else ()
         loaded = {key: value for key, value in state["state"].items() if key not in given}
         restore_entries(vars(trainer.state), loaded)
-        follow_output_dir(trainer.args, state.get("output_dir", ""))
+        if process.worker().is_following:  # A resume writes to the folder that its script names.
+            follow_output_dir(trainer.args, state["output_dir"])
         check_best_model(trainer, is_final=False)
         settings = trainer.args, getattr(trainer.model, "config", None)
         for owner, changes in zip(settings, state.get("settings", ())):

@@ -21,22 +21,30 @@ both = pytest.mark.parametrize("kind", ["context", "tensor"])
 EXACT = """llama eager window reentrant softcap experts lora padding packing own_loss block_hook
 adversarial prefix_cache biases some_whole no_keywords no_keywords_reentrant sinks
 convolution convolution+padding linear_attention linear_attention+padding one_shift
-convolution+first_probe""".split()
+convolution+first_probe late_positions gemma gemma_unshared gemma_recomputed""".split()
 UNCUT = {
     "fused": "its plan cuts no layer by columns and then by rows",
     "wrong_plan": "splitting changes its output",
 }
-REFUSED = {
-    "inner_reentrant": "cannot follow a reentrant recomputation",
-    "one_head": "does not divide the model's 1 key/value heads",
-    "only_mixers": "would have to compute each MambaMixer on all tokens",
-    "zero_shift": "mixes tokens outside",
+# These have a layer or a block that must run on all tokens, for this reason.
+WHOLE = {
+    "loss": "it changes `side_losses`",
+    "attached": "it attaches a loss",
+    "count": "it changes `a tensor`",
+    "tokens": "it changes `tokens['seen']`",
+    "capacity": "on how many others are like it",
+    "backward_mixing": "splitting changes its gradients",
+    "inner_reentrant": "alone has a reentrant recomputation",
+    "only_mixers": "computes each MambaMixer on all tokens",
+    "zero_shift": "cannot split LlamaDecoderLayer, since it mixes tokens outside",
     "looping_experts": "its path depends on its tokens",
-    "late_positions": "counts the positions",
     "drop_path": "draws a random number for a whole sequence",
     "by_length": "splitting changes its output",
     "module_hook": "its Linear has a hook",
     "parameter_hook": "a parameter of its Linear has a hook",
+}
+REFUSED = {
+    "one_head": "does not divide the model's 1 key/value heads",
     "default_cache": "Pass use_cache=True",
     "attentions": "returns `attentions`",
     "parameter_gradient": "torch.autograd.grad",
@@ -66,6 +74,32 @@ def test_a_loop_has_the_weights_of_plain_python_through_a_kill(case):
     run = launch(case, "run", [LOOPS, "out.pt", "padding"], options=TWO, inject=kill)
     assert len(run.summary()["failures"]) == 1 and sha_of(run), run.text()
     assert_as_plain(case, ["padding"])
+
+
+@pytest.mark.slow
+def test_routers_balance_all_tokens_and_gemma_4_is_split(case):
+    names = ["loss", "capacity", "gemma"]
+    run = launch(case, "run", [LOOPS, "out.pt", *names], options=TWO)
+    assert "computes each Router on all tokens" in run.text(), run.text()
+    assert "cannot split" not in run.text() and "Gemma4" not in run.text(), run.text()
+    assert_as_plain(case, names)
+
+
+@pytest.mark.soak
+@both
+def test_what_cannot_be_split_runs_on_all_tokens(case, kind):
+    run = launch(case, "run", [LOOPS, "out.pt", *WHOLE], options=two(kind))
+    for reason in WHOLE.values():
+        assert reason in run.text(), run.text()
+    assert_as_plain(case, list(WHOLE))
+
+
+@pytest.mark.soak
+def test_a_block_that_does_not_fit_whole_is_checked_on_fewer_tokens(case):
+    command = [LOOPS, "out.pt", "no_room+padding"]
+    run = launch(case, "run", command, options=TWO, env={"HALF_THE_ROOM": "1"})
+    assert "checks shorter sequences" in run.text(), run.text()
+    assert_as_plain(case, ["no_room+padding"])
 
 
 @pytest.mark.soak

@@ -263,14 +263,15 @@ SPLIT_MODELS = PRETRAINED._replace(
         "transformers.modeling_utils:AttentionInterface": "get_interface=",
         "transformers.modeling_utils:PreTrainedModel": "self._loss_function=",
         "transformers.modeling_layers:GradientCheckpointingLayer": (
-            "self._gradient_checkpointing_func="
+            "self._gradient_checkpointing_func= gradient_checkpointing="
         ),
     }
 )
 SPLIT_TORCH = TORCH._replace(
     names={
         "torch": "compile=",
-        "torch.autograd": "_engine_run_backward=",
+        "torch.autograd": "_engine_run_backward= _is_checkpoint_valid=",
+        "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes",
         "torch.nn:Module": "forward= self.training= self._forward_hooks=",
     }
 )

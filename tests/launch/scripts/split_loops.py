@@ -23,6 +23,7 @@ EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 
 BACKEND = os.environ.get("BACKEND")
 ONE_LENGTH = "ONE_LENGTH" in os.environ
 CASES = {}
+side_losses, tokens = [], {"seen": 0}  # Blocks change these.
 
 
 if "SLICED" in os.environ:  # Every worker owns some rows of each matrix, as in a large job.
@@ -36,7 +37,9 @@ def build(kind="llama", **settings):
 
 
 def standard(model, ids):
-    return model(input_ids=ids, labels=ids).loss
+    loss = model(input_ids=ids, labels=ids).loss + sum(side_losses)
+    side_losses.clear()
+    return loss
 
 
 def case(make=build):
@@ -87,7 +90,7 @@ def with_recomputed_attention():
             run = functools.partial(self.inner, **keywords)
             return torch.utils.checkpoint.checkpoint(run, hidden_states, use_reentrant=True)
 
-    model = build("nemotron")
+    model = build("nemotron", use_cache=False)
     for layer in model.model.layers:
         wrapper = Recomputed()
         wrapper.inner = layer.self_attn
@@ -118,7 +121,84 @@ def with_mlp(function, places=("mlp", "input_layernorm")):
     return model
 
 
+class Attach(torch.autograd.Function):
+    """Adds a loss to whichever loss follows from the hidden states."""
+
+    @staticmethod
+    def forward(_, hidden, loss):
+        return hidden.clone()
+
+    @staticmethod
+    def backward(_, gradient):
+        return gradient, torch.tensor(0.01)
+
+
+class Router(torch.nn.Linear):
+    """Balances four experts by a `loss`, an `attached` loss, a `count`, or a `capacity`."""
+
+    def __init__(self, mode):
+        super().__init__(32, 4)
+        self.mode = mode
+        self.experts = torch.nn.Linear(32, 4 * 32)
+        self.register_buffer("count", torch.zeros(4))
+
+    def forward(self, hidden):
+        shares = super().forward(hidden).softmax(-1)
+        chosen = functional.one_hot(shares.argmax(-1), 4)
+        loss = (chosen.float().mean(1) * shares.mean(1)).sum()
+        if self.mode == "capacity":  # The first step's sequences are too short to exceed it.
+            chosen = chosen * (chosen.cumsum(1) <= 23)
+        elif self.mode == "attached":
+            shares = Attach.apply(shares, loss)
+        elif self.mode == "loss" and torch.is_grad_enabled():
+            side_losses.append(loss)
+        elif self.mode == "count" and self.training:
+            self.count.data += chosen.sum((0, 1))
+        elif self.mode == "tokens":
+            tokens["seen"] += hidden.size(1)
+        return (self.experts(hidden).unflatten(-1, (4, 32)) * (shares * chosen)[..., None]).sum(-2)
+
+
+def with_router(mode):
+    model = build()
+    model.model.layers[1].mlp = Router(mode)
+    if mode == "capacity":  # All tokens want the first expert.
+        model.model.layers[1].mlp.bias.data[0] = 9
+    return model
+
+
+class Normalize(torch.autograd.Function):
+    """Mixes the tokens only in the backward pass."""
+
+    @staticmethod
+    def forward(_, hidden):
+        return hidden.clone()
+
+    @staticmethod
+    def backward(_, gradient):
+        return gradient - gradient.mean(1, keepdim=True)
+
+
+def gemma(width=4, shared=2):
+    """It has embeddings for each layer, and its last layers share the others' keys and values."""
+    settings = {"layer_types": ["sliding_attention", "full_attention"] * 2, "num_hidden_layers": 4}
+    settings |= {"head_dim": 8, "global_head_dim": 8, "vocab_size_per_layer_input": 67}
+    settings |= {"hidden_size_per_layer_input": width, "num_kv_shared_layers": shared}
+    model = build("gemma4_text", **settings)
+    for layer in model.model.layers:  # With Gemma's factor of 1, attention magnifies rounding.
+        layer.self_attn.scaling = 8**-0.5
+    return model
+
+
+def without_room(hidden, _):
+    """A worker has room for its half of the longest sequence, and plain Python for all of it."""
+    if hidden.size(1) > 12 and hidden.requires_grad and "HALF_THE_ROOM" in os.environ:
+        raise torch.OutOfMemoryError
+    return hidden
+
+
 WINDOW = {"use_sliding_window": True, "sliding_window": 3, "max_window_layers": 1}
+ROUTERS = "loss", "attached", "count", "capacity", "tokens"
 LINEAR = {"layer_types": ["linear_attention", "full_attention"], "head_dim": 8}
 LINEAR |= {"linear_key_head_dim": 4, "linear_value_head_dim": 4}
 LINEAR |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
@@ -137,24 +217,33 @@ MODELS = {
     "no_keywords": lambda: checkpointed(build("nemotron")),
     "no_keywords_reentrant": lambda: checkpointed(build("nemotron"), is_reentrant=True),
     "sinks": lambda: with_noise(build("gpt_oss", num_local_experts=4, num_experts_per_tok=2)),
+    "gemma": gemma,
+    "gemma_unshared": lambda: gemma(width=0, shared=0),
+    "gemma_recomputed": lambda: checkpointed(gemma()),
+    "late_positions": lambda: with_mlp(lambda x, _: x * (torch.arange(x.size(1)) < 999)[:, None]),
+    "no_room": lambda: with_mlp(without_room),
     # One layer of some blocks needs all tokens.
+    **{mode: functools.partial(with_router, mode) for mode in ROUTERS},
+    "only_mixers": lambda: build("mamba"),
+    "inner_reentrant": with_recomputed_attention,
+    "looping_experts": lambda: build(
+        "qwen3_moe", experts_implementation="eager", output_router_logits=True, **EXPERTS
+    ),
+    "backward_mixing": lambda: with_mlp(lambda x, _: Normalize.apply(x), places=["mlp"]),
     "convolution": lambda: checkpointed(build("lfm2", full_attn_idxs=[0])),
     "linear_attention": lambda: checkpointed(build("qwen3_5_text", **LINEAR), is_reentrant=True),
     "one_shift": lambda: with_mlp(lambda x, zeros: x + zeros * x.roll(1, 1), places=["mlp"]),
     # Tensor parallelism cannot cut these models.
     "fused": lambda: build("phi3", pad_token_id=0),
     "wrong_plan": with_wrong_plan,
-    # The following models are refused.
-    "inner_reentrant": with_recomputed_attention,
+    # This model is refused.
     "one_head": lambda: build(num_key_value_heads=1),
-    "only_mixers": lambda: build("mamba"),
-    "looping_experts": lambda: build("qwen3_moe", experts_implementation="eager", **EXPERTS),
+    # Some blocks need all tokens.
     "zero_shift": lambda: with_mlp(lambda hidden, zeros: hidden + zeros * hidden.roll(1, 1)),
-    "late_positions": lambda: with_mlp(lambda x, _: x * (torch.arange(x.size(1)) < 999)[:, None]),
-    "drop_path": lambda: with_mlp(lambda hidden, _: hidden * torch.rand(len(hidden), 1, 1)),
+    "drop_path": lambda: with_mlp(lambda x, _: x * (torch.rand(len(x), 1, 1) < 1)),
     "by_length": lambda: with_mlp(lambda hidden, _: hidden * hidden.size(1)),
-    "module_hook": lambda: with_hook(lambda x: x.register_forward_hook(lambda *_: None)),
-    "parameter_hook": lambda: with_hook(lambda x: x.weight.register_hook(torch.sign)),
+    "module_hook": lambda: with_hook(lambda x: x.register_forward_hook(lambda _, __, y: y.flip(1))),
+    "parameter_hook": lambda: with_hook(lambda x: x.weight.register_hook(torch.tanh)),
 }
 CASES |= {name: (make, standard) for name, make in MODELS.items()}
 
@@ -317,6 +406,7 @@ def train(name):
         optimizer.zero_grad()
     evaluated = job.map(evaluate, [torch.arange(3, 17)[None], torch.arange(20, 29)[None]])
     evaluated = [[each.cpu() for each in tensors] for tensors in evaluated]
+    values.append(tokens["seen"])
     return values, evaluated, {name: each.cpu() for name, each in model.state_dict().items()}
 
 

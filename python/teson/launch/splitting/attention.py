@@ -37,10 +37,10 @@ class Sequence(NamedTuple):
     mixer: torch.nn.Module | None  # the block's child that gets all tokens
     has_gradient: bool
     thread: int  # that runs the block
-    stand_in: Original | None = None  # It takes the place of attention during a check.
 
 
 running: Sequence | None = None  # that of the running block, if the block is split
+stand_in: Original | None = None  # During a check, it gets each attention function with its inputs.
 
 
 @functools.cache
@@ -77,10 +77,7 @@ def running_here() -> Sequence | None:
 def expect_no_recomputation(sequence: Sequence, module: torch.nn.Module) -> None:
     """A recomputation of only a part of a block would not find the `running` sequence."""
     if sequence.has_gradient and not torch.is_grad_enabled():
-        raise Refusal(
-            f"{group.current.option} cannot follow a reentrant recomputation of "
-            f"{type(module).__name__} alone; checkpoint whole blocks instead"
-        )
+        raise ValueError(f"its {type(module).__name__} alone has a reentrant recomputation")
 
 
 @functools.lru_cache(_CHECKPOINT_FUNCTIONS_MAX)
@@ -111,6 +108,8 @@ def _attend(
     **keywords: Any,
 ) -> Any:
     """The inputs are (batch, heads, tokens, size). The output has its tokens before its heads."""
+    if stand_in:
+        attention = functools.partial(stand_in, attention)
     has_keyword = KEYWORD in keywords
     sequence = keywords.pop(KEYWORD) if has_keyword else running_here()
     if sequence is None:
@@ -125,8 +124,6 @@ def _attend(
             f"{group.current.option} {group.current.size} does not divide the model's {heads} "
             f"key/value heads; the highest degree that does is {heads & -heads}"
         )
-    if sequence.stand_in:
-        return sequence.stand_in(query, key, value), None
     if sequence.cuts_layers:  # The inputs are some heads of all tokens already.
         return attention(module, query, key, value, *others, **keywords)
     if keywords.get("position_ids") is not None:

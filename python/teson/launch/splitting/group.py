@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import torch
@@ -28,6 +28,7 @@ class SplitGroup:
         self.rank = rank
         self.size = size
         self.item: object = None  # a token of the running item, or None between items
+        self.before_transfer: Callable[[], None] | None = None  # A block's check sets it.
         self._native = native
 
     def sizes(self, length: int) -> list[int]:
@@ -42,6 +43,8 @@ class SplitGroup:
 
     def all_to_all(self, pairs: Iterable[tuple[Sequence[Tensor], Sequence[Tensor]]]) -> None:
         """Runs several all-to-alls at once. A pair has what to send and what to fill, by rank."""
+        if self.before_transfer:
+            self.before_transfer()
         transfers = Transfers()
         for sources, targets in pairs:
             for peer, (source, target) in enumerate(zip(sources, targets)):

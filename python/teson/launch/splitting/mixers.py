@@ -1,23 +1,24 @@
 """Runs a *mixer* on all tokens, while the rest of its block stays split.
 
-A mixer is a child of a block that mixes tokens in a way of its own, such as a convolution or linear
-attention. Every rank computes the whole mixer and keeps its own tokens of the result, so the
-ranks' gradients add up as those of any other layer do.
+A mixer is a child of a block that needs all tokens, such as a convolution, linear attention, or
+experts with a capacity or a balancing loss. Every rank computes the whole mixer and keeps its own
+tokens of the result, so the ranks' gradients add up as those of any other layer do.
 """
 
 from __future__ import annotations
 
 import functools
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from teson.launch.compat import SPLIT_TORCH, Original
+from teson.moe import experts
 
 from . import attention, group
-from .block_call import BlockCall
+from .block_call import BlockCall, shared_random_numbers
 from .split_tensor import TOKENS
 from .tensor_plan import all_tokens
 
@@ -37,17 +38,21 @@ def _run(mixer: nn.Module, forward: Original, /, *arguments: Any, **keywords: An
     hidden = all_tokens(call.hidden, sequence.length)
     others = call.map_tokens(functools.partial(_whole, sequence.length))
     others.pop(attention.KEYWORD, None)
-    if sequence.stand_in:  # The check's NaN must pass through the mixer, but not spread in it.
-        hidden = hidden.nan_to_num()
-    with attention.within(None):
+    with attention.within(None), shared_random_numbers(hidden.device), ExitStack() as stack:
+        count_once(stack)
         output = call.run(forward, hidden, others)
     whole = output if isinstance(output, Tensor) else output[0]
     if whole.shape[:2] != hidden.shape[:2]:
         raise ValueError(f"its {type(mixer).__name__} does not return a value for each token")
     own = group.current.own_part(whole, TOKENS).clone(memory_format=torch.contiguous_format)
-    if sequence.stand_in:
-        own[call.hidden.isnan().any(-1)] = torch.nan
     return own if isinstance(output, Tensor) else type(output)((own, *output[1:]))
+
+
+def count_once(stack: ExitStack) -> None:
+    """Until `stack` closes, experts get all tokens on every rank, so only the first rank counts."""
+    if group.current.rank:
+        stack.callback(setattr, experts.current, "routing", experts.current.routing)
+        experts.current.routing = None
 
 
 def _whole(length: int, own: Tensor, dim: int) -> Tensor:

@@ -24,15 +24,12 @@ from teson.launch import Refusal
 from teson.launch.compat import SPLIT_MODELS, SPLIT_TORCH, Original
 from teson.launch.runtime import process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.state.values import leaves_of
 from teson.launch.tensor.sharded_compile import never_compile
 
 from . import attention, choice, group, loss, mixers, tensor_plan
-from .block_call import BlockCall, own_random_numbers
+from .block_call import BlockCall, own_random_numbers, seeded
 from .fused_head import splitting_fused_head
 from .split_tensor import TOKENS, gathered, is_split, joined, own_tokens
-
-_MIXERS_SHARE_MAX = 0.5
 
 
 @dataclasses.dataclass
@@ -41,8 +38,9 @@ class _Item:
 
     forwards: dict[nn.Module, Original] = dataclasses.field(default_factory=dict)  # the originals
     parameters: set[int] = dataclasses.field(default_factory=set)  # of the calls that were split
-    blocks: dict[nn.Module, list[nn.Module]] = dataclasses.field(default_factory=dict)  # by trunk
-    mixers: dict[nn.Module, choice.Way] = dataclasses.field(default_factory=dict)  # by block
+    mixers: set[nn.Module] = dataclasses.field(default_factory=set)
+    # The checks of the blocks have shown that these kinds of layer work token by token.
+    by_token: set[type] = dataclasses.field(default_factory=lambda: {nn.Linear})
     remembering: set[Original] = dataclasses.field(default_factory=set)  # checkpoint functions
     patches: ExitStack = dataclasses.field(default_factory=ExitStack)
     # The next fields describe the running call of a trunk, the model that has the blocks.
@@ -87,7 +85,7 @@ def splitting(roots: Iterable[nn.Module]) -> Iterator[bool]:
     attention.adapt()
     _item = _Item()
     with _item.patches as patches:
-        for table in (_item.forwards, _item.blocks, _item.mixers, _item.sublayers, _item.unplanned):
+        for table in (_item.forwards, _item.mixers, _item.sublayers, _item.unplanned):
             patches.callback(table.clear)
         for model in dict.fromkeys(x for root in roots for x in _outermost(root, PreTrainedModel)):
             if stacks := list(_stacks_in(model, model)):
@@ -110,7 +108,6 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module]) -> None:
             patches.enter_context(SPLIT_TORCH.overriding(module, forward=method))
 
     replace(trunk, _run_trunk)
-    _item.blocks[trunk] = blocks
     for block in blocks:
         replace(block, _run_block)
     sublayers = []
@@ -123,7 +120,6 @@ def _split(model: Any, trunk: nn.Module, blocks: list[nn.Module]) -> None:
         replace(sublayer.module, _run_sublayer)
         for module in (*sublayer.linears, *sublayer.outputs):
             replace(module, _run_planned)
-    # The check of the blocks shows that their layers, such as a norm, work token by token.
     inner = {each for block in blocks for each in block.modules()}
     kinds = {nn.Linear, *(type(each) for each in inner if each._parameters and not each._modules)}
     for module in model.modules():
@@ -182,7 +178,6 @@ def _leave_trunk(trunk: nn.Module, output: Any) -> None:
         _item.dropped_cache = None
     if not _item.shape:
         return
-    _judge_mixers(_item.blocks[trunk])
     batch, length = _item.shape
     for name, value in list(output.items() if isinstance(output, Mapping) else enumerate(output)):
         if not isinstance(value, tuple) or name == "hidden_states":
@@ -192,11 +187,14 @@ def _leave_trunk(trunk: nn.Module, output: Any) -> None:
                 f"{type(trunk).__name__} returns `{name}` from within its blocks, of which each "
                 f"worker has only a part under {group.current.option}; do not ask for that output"
             )
-        by_layer = (joined(each.reshape(batch, -1, each.size(-1)), length) for each in value)
-        output[name] = tuple(
-            gathered(whole).view(*own.shape[:-2], -1, own.size(-1))
-            for own, whole in zip(value, by_layer)
-        )
+        output[name] = tuple(_all_logits(each, batch, length) for each in value)
+
+
+def _all_logits(own: Tensor, batch: int, length: int) -> Tensor:
+    by_token = own.reshape(batch, -1, own.size(-1))
+    if by_token.size(TOKENS) == length:  # This router has had all tokens.
+        return own
+    return gathered(joined(by_token, length)).view(*own.shape[:-2], -1, own.size(-1))
 
 
 class _DroppedCache:
@@ -228,34 +226,36 @@ def _run_block(block: nn.Module, *arguments: Any, **keywords: Any) -> Any:
 def _prepare(call: BlockCall, stack: ExitStack) -> tuple[Tensor, dict[str, Any]] | None:
     """Returns the call's inputs for this rank, or None if the call needs all tokens."""
     block = call.block
-    if call.hidden.size(TOKENS) < group.current.size:
-        return None
     caches = {name: each for name, each in call.arguments.items() if isinstance(each, Cache)}
-    if caches and not _item.may_drop_cache:
-        _warn_of_cache()
-        return None
-    modules = list(block.modules())
-    if obstacle := _hook_in(modules):
-        raise choice.refusal(block, obstacle)
     call.arguments |= dict.fromkeys(caches)
-    way = choice.way_of(call, _item.forwards[block], _item.unplanned.get(block))
-    if way is None:
+    if not _can_split(call, has_cache=bool(caches)):
         call.arguments |= caches
+        if is_split(call.hidden):
+            call.hidden = gathered(call.hidden)
+        mixers.count_once(stack)
         return None
-    call.cuts_layers = way.cuts_layers
-    if obstacle := _trained_input(call):
-        raise choice.refusal(block, obstacle)
-    call.mixer = block.get_submodule(way.mixer) if way.mixer else None
-    if call.mixer is not None and _item.mixers.get(block) != way:
-        _item.mixers[block] = way
+    if call.mixer is not None and call.mixer not in _item.mixers:
+        _item.mixers.add(call.mixer)
         _item.patches.enter_context(mixers.gathering(call.mixer))
     _follow_recomputation(call)
     _item.dropped_cache = next(iter(caches.values()), _item.dropped_cache)
     _item.shape = call.hidden.shape[:2]
+    modules = set(block.modules())
     _item.parameters.update(id(x) for each in modules for x in each._parameters.values())
-    if block.training:
-        stack.enter_context(own_random_numbers(call.hidden.device))
+    _item.by_token.update(
+        map(type, modules.difference(() if call.mixer is None else call.mixer.modules()))
+    )
+    stack.enter_context(own_random_numbers(call.hidden.device))
     return call.split()
+
+
+def _can_split(call: BlockCall, has_cache: bool) -> bool:
+    if call.hidden.size(TOKENS) < group.current.size:
+        return False
+    if has_cache and not _item.may_drop_cache:
+        _warn_of_cache()
+        return False
+    return choice.choose(call, _item.forwards[call.block], _item.unplanned.get(call.block))
 
 
 def _follow_recomputation(call: BlockCall) -> None:
@@ -269,51 +269,10 @@ def _follow_recomputation(call: BlockCall) -> None:
         _item.patches.enter_context(overriding)
 
 
-def _judge_mixers(blocks: list[nn.Module]) -> None:
-    """Every rank computes the mixers whole, so a model that is mostly mixers would gain nothing."""
-    ways = {each: _item.mixers.get(each) for each in blocks}
-    found = {block: block.get_submodule(way.mixer) for block, way in ways.items() if way}
-    if not found:
-        return
-    block, mixer = next(iter(found.items()))
-    why = _item.mixers[block].why_whole
-    share = _size_of(found.values()) / _size_of(blocks)
-    whole = f"each {type(mixer).__name__} on all tokens, which is {share:.0%} of the weights"
-    if share > _MIXERS_SHARE_MAX:
-        raise choice.refusal(block, f"{why}. Every worker would have to compute {whole}")
-    problem = f"only a part of {type(block).__name__} is split, since {why}"
-    choice.warn_once(f"{problem}. Every worker of a group computes {whole}")
-
-
 def _warn_of_cache() -> None:
     if torch.is_grad_enabled():
         text = "a training pass asks for a key/value cache, so its tokens are not split"
         choice.warn_once(f"{text}; pass use_cache=False")
-
-
-def _hook_in(modules: list[nn.Module]) -> str:
-    """Names a hook that would see only this rank's tokens. Those of the first module see all."""
-    for module in modules:
-        if any(each is not None and each._backward_hooks for each in module._parameters.values()):
-            return f"a parameter of its {type(module).__name__} has a hook"
-    for module in modules[1:]:
-        tables = module._forward_pre_hooks, module._backward_pre_hooks, module._backward_hooks
-        # With hooks of its own, transformers records the outputs that `_leave_trunk` handles.
-        origins = (str(getattr(x, "__module__", "")) for x in module._forward_hooks.values())
-        if any(tables) or not all(each.startswith("transformers.") for each in origins):
-            return f"its {type(module).__name__} has a hook"
-    return ""
-
-
-def _trained_input(call: BlockCall) -> str:
-    """Names an input whose gradient would differ between the ranks."""
-    rest = call.arguments
-    if not call.cuts_layers:
-        rest = call.map_tokens(lambda tensor, _: tensor.detach())
-    for name, value in rest.items():
-        if any(isinstance(each, Tensor) and each.requires_grad for each in leaves_of(value)):
-            return f"its input `{name}` needs a gradient"
-    return ""
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -355,7 +314,8 @@ def _run_layer(layer: nn.Module, *arguments: Any, **keywords: Any) -> Any:
 
 
 def _own_input(layer: nn.Module, arguments: tuple[Any, ...]) -> Tensor | None:
-    if len(arguments) == 1 and is_split(arguments[0]) and _may_split(list(layer.parameters())):
+    is_by_token = len(arguments) == 1 and is_split(arguments[0]) and type(layer) in _item.by_token
+    if is_by_token and _may_split(list(layer.parameters())):
         return own_tokens(arguments[0])
     return None
 
@@ -384,5 +344,5 @@ for _function in (_enter_trunk, _leave_trunk, _prepare, _own_input, joined):
 never_compile(BlockCall.__init__)
 never_compile(BlockCall.join)
 never_compile(BlockCall.run, with_callees=False)
-never_compile(own_random_numbers.__wrapped__)  # type: ignore[attr-defined]
+never_compile(seeded.__wrapped__)  # type: ignore[attr-defined]
 never_compile(attention.within.__wrapped__)  # type: ignore[attr-defined]

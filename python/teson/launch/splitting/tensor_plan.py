@@ -91,6 +91,8 @@ def run_linear(layer: Any, values: Tensor, dim: int) -> Tensor:
     bias = layer.bias
     if bias is not None:  # A sum must have the bias once.
         bias = bias.chunk(ranks.size)[ranks.rank] if dim == 0 else bias * (ranks.rank == 0)
+    if type(layer.weight) is not ShardedTensor:  # A check runs on copies.
+        return nn.functional.linear(values, layer.weight.chunk(ranks.size, dim)[ranks.rank], bias)
     return linear_on_piece(values, layer.weight, bias, Cut(len(layer.weight), dim, ranks.size))
 
 

@@ -38,8 +38,8 @@ class Context {
 void Context::alertNotDeterministic(const std::string_view& caller) {
   if (std::getenv("TESON_DETERMINISTIC") != nullptr) {
     throw std::runtime_error(std::string(caller) +
-                             " has no deterministic kernel. Replace that operator, or leave out "
-                             "--deterministic");
+                             " has no deterministic kernel, which --deterministic and --check "
+                             "need. Replace that operator, or leave out the option");
   }
   teson_note_nondeterministic_operator(std::string(caller).c_str());
 }

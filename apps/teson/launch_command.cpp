@@ -174,6 +174,7 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   if (!options.empty()) arguments.overrides.push_back("script.options=" + job::toml_value(options));
   if (arguments.accepts_changes)
     arguments.session.hosts.variables.emplace_back("TESON_ACCEPT_CHANGES=1");
+  if (arguments.check) arguments.session.hosts.variables.emplace_back("TESON_DETERMINISTIC=1");
   if (arguments.is_in_order) arguments.session.hosts.variables.emplace_back("TESON_IN_ORDER=1");
   settle(arguments);
   const std::string name = default_name(command.front(), arguments.is_module);

@@ -148,7 +148,7 @@ def test_an_operator_without_a_deterministic_kernel_trains_through_a_kill_and_a_
     expected = losses_in(plain_output(case, *command))
     assert losses_in(first.text() + second.text()) == pytest.approx(expected, rel=1e-3)
     insisting = launch(case, "insists", command, status=2, options=["--deterministic"])
-    assert "leave out --deterministic" in insisting.text(), insisting.text()
+    assert "which --deterministic and --check need" in insisting.text(), insisting.text()
 
 
 @pytest.mark.parametrize(

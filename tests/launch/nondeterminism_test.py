@@ -32,10 +32,12 @@ def test_an_operator_survives_audits_a_kill_and_a_resume(case):
     assert NOTICE in json.dumps(first.lines("events.jsonl"))
     second = launch(case, "run", command, replicas=2, sets=sets)
     assert "WEIGHT -16.00" in second.text() and "differs" not in second.text(), second.text()
+    assert "were not audited" not in second.text(), second.text()
 
 
-def test_the_option_stops_at_the_operator(case):
-    text = launch(case, "run", [SCRIPT, "operator"], status=2, options=["--deterministic"]).text()
+@pytest.mark.parametrize("option", ["--deterministic", "--check"])
+def test_an_option_that_needs_equal_bits_stops_at_the_operator(case, option):
+    text = launch(case, "run", [SCRIPT, "operator"], status=2, options=[option]).text()
     assert "put_ has no deterministic kernel" in text and "scale.put_(" in text, text
 
 

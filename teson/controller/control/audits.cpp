@@ -246,6 +246,7 @@ void Audits::fail_run(const std::string& reason) {
 
 void Audits::warn_of_unaudited_end() {
   if (!recovery_policy(run_.config).owns_quorum) return;  // torchft's groups are never audited.
+  if (!run_.journal.has_repeatable_bits()) return;        // The run has said that audits are off.
   const job::RunEnd& end = stops_.outcome();
   // The second replica may never have arrived.
   const job::ClusterSection& cluster = run_.config.cluster;

@@ -134,6 +134,8 @@ class RunJournal {
   std::int64_t committed_before() const { return summary_.committed_before(); }
   /// Whether the newest committed step of this session left the weights as they were.
   bool last_step_skipped() const { return last_step_skipped_; }
+  /// False once a worker has run an operator without a deterministic kernel.
+  bool has_repeatable_bits() const { return has_repeatable_bits_; }
   /// Draws the live line again, and tells of losses whose cause has not come.
   void tick();
   /// When tick is due, if something waits for it.

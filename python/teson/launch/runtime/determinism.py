@@ -32,7 +32,10 @@ def give_up(cause: str) -> None:
     if "TESON_DETERMINISTIC" in os.environ:
         # An exception would not do, since the caller's library may suppress errors.
         process.worker().fail(
-            Refusal(f"{cause} has no deterministic kernel. Avoid it, or leave out --deterministic")
+            Refusal(
+                f"{cause} has no deterministic kernel, which --deterministic and --check need. "
+                "Avoid it, or leave out the option"
+            )
         )
     observe_nondeterminism().teson_note_nondeterministic_operator(cause.encode())
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import enum
-import errno
 import functools
 import os
 import struct
@@ -39,10 +38,9 @@ class Access(enum.IntFlag):
 
 @functools.cache
 def version() -> int:
-    """Returns 0 if the kernel lacks Landlock, or a container hides it.
+    """Returns 0 if the kernel lacks Landlock, a container hides it, or it has version 1.
 
-    Version 1 counts as none. It denies every rename between folders, even writable ones, and
-    caches such as Triton's are filled in that way."""
+    That version denies every rename between folders, with which Triton fills its cache."""
     found = int(_libc.syscall(_CREATE_RULESET, None, ctypes.c_size_t(0), _GET_VERSION))
     return found if found >= 2 else 0
 
@@ -51,9 +49,6 @@ class Ruleset:
     """Allows any change at and below the `writable` paths, and `elsewhere` only those given."""
 
     def __init__(self, writable: Iterable[str], elsewhere: Access) -> None:
-        """Raises OSError without Landlock."""
-        if not version():
-            raise OSError(errno.ENOSYS, "the kernel has no usable Landlock")
         self._known = int(Access.ALL)
         if version() < 3:  # Whoever may write may then truncate.
             self._known &= ~Access.TRUNCATE.value

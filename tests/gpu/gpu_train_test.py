@@ -12,7 +12,7 @@ from on_gpus import IS_REAL, PHASES, SCRIPTS, losses_of, needs_real_gpu, sha_of,
 
 pytestmark = pytest.mark.soak
 
-# On a real GPU, the sequences are long enough for cuDNN's attention.
+# On a real GPU, attention has several blocks of keys, whose order could change its bits.
 LENGTH = 512 if IS_REAL else 32
 JOB = [
     *("model.hidden=256", "model.heads=4", "model.kv_heads=2", f"model.context={LENGTH}"),

@@ -7,7 +7,7 @@ import transformers
 from llama import PrintLoss, llama
 
 has = set(sys.argv[1:])
-length = 512 if "long" in has else 32  # Long sequences get cuDNN's attention.
+length = 512 if "long" in has else 32
 
 
 def row(index):

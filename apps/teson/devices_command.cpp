@@ -177,7 +177,7 @@ Result<void> check_devices() {
 }
 
 Error exec_bench(const std::vector<std::string>& overrides) {
-  auto command = data::python_command("teson.bench");
+  auto command = data::python_command("teson.bench.devices");
   append(command, overrides);
   return exec_program(command);
 }

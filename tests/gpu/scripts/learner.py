@@ -1,4 +1,4 @@
-"""A sharded learner on GPUs, whose weights a generator pulls onto its GPU after each update."""
+"""A sharded learner, whose weights a generator on the same GPU pulls after each update."""
 
 import os
 
@@ -49,10 +49,12 @@ if __name__ == "__main__":
         f"--set=model.python={os.environ['TESON_PYTHON']}",
         "--set=cluster.heartbeat_ms=1000",
     ]
+    gpus = list(range(min(torch.cuda.device_count(), 2)))
     learner = cluster_hosts().spawn_replicated(
-        "learner", Learner, run_dir="runs/rl", shards=2, options=options
+        "learner", Learner, run_dir="runs/rl", shards=2, gpus=gpus, options=options
     )
-    generator = this_host().spawn_procs().spawn("generator", Generator, learner)
+    procs = this_host().spawn_procs(env={"CUDA_VISIBLE_DEVICES": "0"})
+    generator = procs.spawn("generator", Generator, learner)
     expected = policy()
     optimizer = torch.optim.SGD(expected.parameters(), lr=0.01)
     for step in range(1, 4):

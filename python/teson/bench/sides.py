@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import pathlib
 import random
 import re
@@ -115,8 +116,10 @@ def _time_script(command: list[str], workload: Workload, folder: pathlib.Path) -
     def is_done() -> bool:
         return sum(len(steps) >= workload.steps for steps in ranks()) == workload.ranks
 
-    threads = f"OMP_NUM_THREADS={workload.threads}"
-    _run(["env", threads, *command, str(folder), json.dumps(workload)], folder, is_done)
+    # A package in a build folder is on this process's path only.
+    path = [str(pathlib.Path(__file__).parents[2]), *filter(None, [os.getenv("PYTHONPATH")])]
+    environment = [f"OMP_NUM_THREADS={workload.threads}", f"PYTHONPATH={os.pathsep.join(path)}"]
+    _run(["env", *environment, *command, str(folder), json.dumps(workload)], folder, is_done)
     outcomes = []
     for steps in ranks():
         ends, peaks = zip(*steps[WARM_STEPS - 1 : WARM_STEPS + TIMED_STEPS])

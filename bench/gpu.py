@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import re
 import shutil
 import tempfile
@@ -110,8 +109,6 @@ def main() -> int:
     parser.add_argument("--only", default="", help='a pattern for "ROW SIDE", such as "^1b teson"')
     parser.add_argument("--kernels", action="store_true", help="print where each step's time goes")
     arguments = parser.parse_args()
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     chosen = [(name, side) for name, row in ROWS.items() for side in row.sides]
     chosen = [each for each in chosen if re.search(arguments.only, " ".join(each))]
     if not chosen:

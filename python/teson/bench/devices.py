@@ -106,8 +106,6 @@ def _print_ratios(*outcomes: Outcome | None) -> None:
 
 def main() -> None:
     """The arguments are overrides of the job, as key=value."""
-    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
-        os.environ.setdefault(name, "lo")
     folder = tempfile.mkdtemp(prefix="teson-bench-")
     try:
         sys.exit(0 if _compare(sys.argv[1:], pathlib.Path(folder)) else 1)

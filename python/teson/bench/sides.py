@@ -27,6 +27,7 @@ cluster = {replicas = 1, share = "weights"}
 checkpoint = {every = 0, interval = "off"}
 """
 _POLL_SECONDS = 0.05
+_LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}  # unless the user names others
 
 
 class Outcome(NamedTuple):
@@ -118,8 +119,8 @@ def _time_script(command: list[str], workload: Workload, folder: pathlib.Path) -
 
     # A package in a build folder is on this process's path only.
     path = [str(pathlib.Path(__file__).parents[2]), *filter(None, [os.getenv("PYTHONPATH")])]
-    environment = [f"OMP_NUM_THREADS={workload.threads}", f"PYTHONPATH={os.pathsep.join(path)}"]
-    _run(["env", *environment, *command, str(folder), json.dumps(workload)], folder, is_done)
+    variables = {"OMP_NUM_THREADS": str(workload.threads), "PYTHONPATH": os.pathsep.join(path)}
+    _run([*command, str(folder), json.dumps(workload)], folder, is_done, **variables)
     outcomes = []
     for steps in ranks():
         ends, peaks = zip(*steps[WARM_STEPS - 1 : WARM_STEPS + TIMED_STEPS])
@@ -131,10 +132,16 @@ def _lines(path: pathlib.Path) -> list[Any]:
     return list(map(json.loads, path.read_text().split("\n")[:-1])) if path.exists() else []
 
 
-def _run(command: list[str], folder: pathlib.Path, is_done: Callable[[], bool]) -> None:
+def _run(
+    command: list[str], folder: pathlib.Path, is_done: Callable[[], bool], **variables: str
+) -> None:
     """Runs a command until it ends or `is_done`. A last checkpoint or hash is not waited for."""
     log = folder.with_suffix(".log")
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as child:
+    environment = _LOOPBACK | dict(os.environ) | variables
+    with (
+        log.open("w") as output,
+        subprocess.Popen(command, stdout=output, stderr=output, env=environment) as child,
+    ):
         try:
             while child.poll() is None and not is_done():
                 time.sleep(_POLL_SECONDS)

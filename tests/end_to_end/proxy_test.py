@@ -94,8 +94,9 @@ def cuts_while_messages_pass_lose_and_repeat_nothing(case):
             here.owner.ask("count", 100 * i, 100 * (i + 1))
             time.sleep(0.01 * (i % 4))
             here.procs.cut("rst" if i % 2 else "fin", sides=("client",) if i % 3 == 0 else ("client", "server"))
-        for rank in range(2):
-            assert here.owner.value("counted", rank) == 2000
+            # Every second cut may meet a handshake. More in a row could outlast WINDOW on a busy machine.
+            if i % 2:
+                assert [here.owner.value("counted", rank) for rank in range(2)] == [100 * (i + 1)] * 2
         here.undisturbed()
 
 

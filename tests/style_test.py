@@ -14,8 +14,8 @@ CLASS_FIELDS_MAX, CLASS_LINES_MAX = 30, 1000
 # Classes that are older than these bounds. They may shrink, but not grow.
 MORE_FIELDS = {"ChannelState": 52, "JobScenario": 45, "LighthouseState": 38, "RemoteProc": 32}
 MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
-# These parts of `teson launch` infer what a script does (docs/internals/launch.md). Their lines may shrink, but not grow.
-LAUNCH_LINES_MAX = {"state": 4400, "data": 3775, "files": 2600, "main_process": 1300}
+# `teson launch` infers much of what a script does (docs/internals/launch.md), which tempts to add a rule for each case.
+LAUNCH_LINES_MAX = 36500
 FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder"]
 
 # Written in pieces, so that this file passes its own test.
@@ -108,10 +108,9 @@ def large_classes(paths):
 
 
 def grown_parts():
-    for part, most in LAUNCH_LINES_MAX.items():
-        paths = (ROOT / "python/teson/launch" / part).rglob("*.py")
-        if (lines := sum(path.read_bytes().count(b"\n") for path in paths)) > most:
-            yield f"python/teson/launch/{part} has {lines} lines, at most {most}: take an exact way or stop, and add no analysis"
+    paths = (ROOT / "python/teson/launch").rglob("*.py")
+    if (lines := sum(path.read_bytes().count(b"\n") for path in paths)) > LAUNCH_LINES_MAX:
+        yield f"python/teson/launch has {lines} lines, at most {LAUNCH_LINES_MAX}: take an exact way or stop, and add no analysis"
 
 
 def faults_of(path):

@@ -305,8 +305,7 @@ def test_zero_and_fsdp_train_as_shards_under_a_command_that_starts_torchrun(case
         "import subprocess\nsubprocess.run('torchrun --nnodes 1 a.py'.split(), check=True)\n"
     )
     (case.folder / "a.py").write_text(
-        "import os, torch, tiny_trainer\n"
-        "size = int(os.environ.get('WORLD_SIZE', 1))\n"
+        "import torch, tiny_trainer\n"
         "for each in {'fsdp': 'full_shard'}, {'deepspeed': {'zero_optimization': {'stage': 3}}}:\n"
         "    trainer = tiny_trainer.make(**each, bf16=True, save_strategy='no')\n"
         "    trainer.model.bfloat16().gather_across_devices = True\n"
@@ -319,7 +318,7 @@ def test_zero_and_fsdp_train_as_shards_under_a_command_that_starts_torchrun(case
     text = launch(case, "run", ["start.py"], options=options, env=env).text()
     first, second = re.findall("RESULT .*", text)
     assert first == second and first.endswith("float32"), text
-    for words in ("Trainer's fsdp", "ZeRO-3", "a.py:2 reads WORLD_SIZE", "only the negatives"):
+    for words in ("Trainer's fsdp", "ZeRO-3", "only the negatives"):
         assert words in text, text
 
 

@@ -24,6 +24,7 @@ from .files.unshared import is_own_entry
 from .integrations.gpu_libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
+from .main_process.common_lines import CommonLines
 from .preflight import package_of
 from .runtime import block_journals, lost_writes, notes, process, rollback, undo_log
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
@@ -117,7 +118,10 @@ def _protect_files(worker: process.Process) -> None:
     if worker.replayed_step:
         read_only.protect_from_replay(run_dir)
         return
-    if process.CHECKED_EPOCH_STEPS:  # This comes first, since it outlasts the next protection.
+    # Each protection outlasts those after it.
+    if worker.has_peers:
+        CommonLines(run_dir)
+    if process.CHECKED_EPOCH_STEPS:
         read_only.CheckedFiles(run_dir)
     results.current = results.Results(run_dir, not worker.is_first_try)
     worker.is_restarting = results.current.is_repeating

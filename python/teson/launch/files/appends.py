@@ -1,7 +1,7 @@
 """Finds the files to which a script appends without a guard, and so once for each worker.
 
 The duplicate lines are not dropped, since a script may read its lines back before the leader has
-written them.
+written them. main_process/common_lines.py serves the scripts that torchrun would give one writer.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ class Appends:
         self._sizes: dict[str, int] = {}  # the initial sizes of the files opened in this stretch
         # `_offsets` has the offset of each file that is still open, by descriptor and path.
         self._offsets: dict[tuple[int, str], int] = {}
+        self.grown: set[str] = set()  # the files that are known to have grown in this stretch
+        self.rank_test = ""  # the place of the latest test of the rank that is true on every worker
 
     def note(self, event: FileEvent) -> None:
         if event.change == Change.AMEND and is_scripts_call():
@@ -35,7 +37,8 @@ class Appends:
         """Returns the paths that have grown since the last call."""
         opened = self._sizes
         self._sizes = {}
-        grown = []
+        grown = list(self.grown)
+        self.grown.clear()
         for (descriptor, path), earlier in list(self._offsets.items()):
             del self._offsets[descriptor, path]
             if self._follow(descriptor, path) > earlier:

@@ -9,9 +9,9 @@ from typing import Any
 
 from teson.launch import Unsupported
 from teson.launch.compat import COLLECTIVES, DISTRIBUTED, Dependency, Original
-from teson.launch.main_process import turns
+from teson.launch.main_process import files, turns
 from teson.launch.main_process.guards import IsMain, Rank, RankText, StoredFlag, plain
-from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
+from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
 
 from . import trackers
 
@@ -105,9 +105,10 @@ def adapt_distributed() -> None:
             # Elsewhere, the script should take its path for a single process.
             used = frame.f_code.co_names
             names = {each for each in used if not inspect.ismodule(frame.f_globals.get(each))}
-            if names <= _RANK_HELPER:
-                return "get_rank" in names
-            return "get_rank" in source_line(frame)
+            asks_rank = "get_rank" in (names if names <= _RANK_HELPER else source_line(frame))
+            if not asks_rank and is_user_file(frame.f_code.co_filename):
+                files.expect_unguarded_writes(location(frame))
+            return asks_rank
         if name == "barrier":
             turns.barrier()
         return {"get_rank": Rank(0), "get_world_size": 1}.get(name)

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from teson.common.file_events import holds_data
+from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
 from teson.launch.files.one_writer.diversion import Timing
 from teson.launch.files.repeats import sparing
@@ -66,6 +67,7 @@ def everywhere(runner: StepRunner) -> AbstractContextManager[None] | None:
 
 def expect_unguarded_writes(guard: str) -> None:
     """The guard at this place is true on every worker, also for code outside its block."""
+    appends.current.rank_test = guard
     if writer.current:
         writer.current.expect_unguarded_writes(guard)
 

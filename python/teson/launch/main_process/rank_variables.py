@@ -8,18 +8,22 @@ compiled.
 from __future__ import annotations
 
 import ast
+import os
 import re
+from dataclasses import dataclass
 from types import CodeType
 from typing import TYPE_CHECKING
 
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime.call_site import is_user_file
 
+from .files import expect_unguarded_writes
 from .guards import Rank, RankText
 
 if TYPE_CHECKING:
     from importlib.machinery import SourceFileLoader
 
+_VARIABLES = ("RANK", "LOCAL_RANK")
 _READERS = ("int", "get", "getenv")
 # This pattern matches the output of ast.unparse, such as `int(os.getenv('LOCAL_RANK', '0'))`.
 _READ = re.compile(
@@ -34,7 +38,10 @@ def read(default: int, per_host: bool, as_number: bool) -> Rank | RankText:
     return text.rank if as_number else text
 
 
+@dataclass
 class _Rewriter(ast.NodeTransformer):
+    path: str
+
     def visit_Call(self, node: ast.Call) -> ast.AST:
         may_read = getattr(node.func, "attr", getattr(node.func, "id", "")) in _READERS
         found = _READ.fullmatch(ast.unparse(node)) if may_read else None
@@ -52,10 +59,16 @@ class _Rewriter(ast.NodeTransformer):
             ast.copy_location(each, node)
         return call.body
 
+    def visit_Constant(self, node: ast.Constant) -> ast.AST:
+        """Notes any other read, as in `"RANK" in os.environ`, whose answer all workers share."""
+        if node.value in _VARIABLES:
+            expect_unguarded_writes(f"{os.path.basename(self.path)}:{node.lineno}")
+        return node
+
 
 def compile_source(source: bytes, path: str) -> CodeType:
     """Compiles a module, with calls of `read` in place of its reads of the rank."""
-    tree = _Rewriter().visit(ast.parse(source, path))
+    tree = _Rewriter(path).visit(ast.parse(source, path))
     return compile(tree, path, "exec", dont_inherit=True)
 
 

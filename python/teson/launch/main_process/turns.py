@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from teson.launch.step.sharding import ParameterSharding
 
 _visits = collections.Counter[object]()
+_turns: list[Turn] = []  # this worker's parts in the running blocks
 
 
 class Turn(enum.Enum):
@@ -106,6 +107,8 @@ def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -
         if runner and runner.sharding and waits:
             stack.callback(wait_for_shards, runner.sharding)
         part = stack.enter_context(_choice(runner, key, waits))
+        _turns.append(part)
+        stack.callback(_turns.pop)
         is_main = part != Turn.OTHER
         if runner:
             stack.enter_context(runner.in_guarded_block(is_main, guard))
@@ -143,6 +146,13 @@ def is_in_loop(runner: StepRunner | None) -> bool:
 
     A guard in a loop may depend on a clock, so that some workers skip it."""
     return runner is not None and len(runner.script.position.frames) > 1 and not runner.is_local
+
+
+def runs_everywhere(runner: StepRunner | None) -> bool:
+    """Whether all workers run the present code, outside any block that has a single writer."""
+    if _turns or not process.is_main_thread() or (writer.current and writer.current.is_in_block):
+        return False
+    return not runner or runner.is_replicated
 
 
 def leads(runner: StepRunner) -> bool:

@@ -59,6 +59,8 @@ class Process:
         self.started = time.time()
         # Each of these listeners is told whether this worker leads.
         self.leader_listeners: list[Callable[[bool], None]] = []
+        # After each round, these listeners get the number of rounds and whether this worker leads.
+        self.round_listeners: list[Callable[[int, bool], None]] = []
         # These listeners are called once all workers have ended the script.
         self.end_listeners: set[Callable[[], None]] = set()
         self.pid = os.getpid()

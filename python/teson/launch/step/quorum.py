@@ -367,10 +367,15 @@ class Quorum(Workers):
         if block_journals.current:
             block_journals.current.discard()
         self._refresh_status()
+        self._announce_round()
         # `teson replay` stops here, before the script saves its results.
         if self.step == self.replayed_step:
             self.boundary(self._rounds)
         return values
+
+    def _announce_round(self) -> None:
+        for listener in self._process.round_listeners:
+            listener(self._rounds, self.leads)
 
     def end(self) -> None:
         """Waits until all workers have ended the script, and exits the process."""
@@ -535,6 +540,11 @@ class Quorum(Workers):
         if self.leads or not self.has_leader:
             return
         for path in set(paths) - self._appended:
+            if test := appends.current.rank_test:
+                self.stop_unless_accepted(
+                    f"every worker appends to {path!r}, since the test of the rank at {test} is "
+                    "true on all of them. Put the write directly under `if rank == 0:`"
+                )
             if len(self._appended) < _APPENDS_NAMED:  # There may be a new file in every step.
                 self._appended.add(path)
                 problem = (
@@ -624,6 +634,8 @@ class Quorum(Workers):
     def on_clean_up(self) -> None:
         if self.rehearses:
             self._process.output.is_replaying = False
+        if self._has_ended:
+            self._announce_round()
         self._logs.flush(is_repeating=False)
         if writer.current:
             writer.current.drop()

@@ -76,6 +76,11 @@ class StepRunner:
         return self._mode != Mode.SCRIPT
 
     @property
+    def is_replicated(self) -> bool:
+        """Whether all workers run the present code."""
+        return self._mode in (Mode.SCRIPT, Mode.CALLBACK)
+
+    @property
     def defers_to_leader(self) -> bool:
         """Whether the leader runs this same code, and does the writing and reporting."""
         if self._mode == Mode.CALLBACK:

@@ -6,18 +6,15 @@ stands for torchrun's number of processes.
 
 from __future__ import annotations
 
-import linecache
-import os
-import re
 from typing import Any
 
 from teson.launch import current
 from teson.launch.runtime import process
 from teson.launch.runtime.settings import source_files
-from teson.notices import NotChecked, show
+
+from .world_size import dependent_setting
 
 _SCALED = ("gradient_accumulation_steps", "steps_per_generation", "generation_batch_size")
-_WORLD_SIZE = re.compile(r"[^#]*(WORLD_SIZE|world_size|num_processes|device_count)")
 
 
 def scale_batch(args: Any, lanes: int) -> None:
@@ -51,21 +48,19 @@ def settle_batch(trainer: Any) -> None:
         "per_device_train_batch_size for accumulation",
     )
     if lanes > 1:
-        _warn_of_world_size()
+        _stop_at_world_size(lanes, count // lanes)
         _stop_at_shared_negatives(trainer)
 
 
-def _warn_of_world_size() -> None:
-    for path in source_files(process.worker().settings["script.command"]).values():
-        for number, line in enumerate(linecache.getlines(path), 1):
-            if match := _WORLD_SIZE.match(line):
-                text = (
-                    f"the result may not be torchrun's, since {os.path.basename(path)}:{number} "
-                    f"reads {match[1]}, which is 1 here. If it divides the batch by that, the "
-                    "batch is too large: give --lanes 1"
-                )
-                show(NotChecked(text), "warning")
-                return
+def _stop_at_world_size(lanes: int, given: int) -> None:
+    files = source_files(process.worker().settings["script.command"]).values()
+    if found := dependent_setting(files):
+        current.runner().workers.stop_unless_accepted(
+            f"{found.place} computes {found.name} from the number of processes, which is 1 here, "
+            f"so {lanes} times the batch would not be torchrun's training. Write the value for "
+            f"{lanes} processes there, or keep the script's own batch: omit --lanes, and use at "
+            f"most {given} workers"
+        )
 
 
 def _stop_at_shared_negatives(trainer: Any) -> None:

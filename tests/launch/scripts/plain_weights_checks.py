@@ -157,7 +157,6 @@ def check(name, function):
     with patch if name == "patched" else contextlib.nullcontext():
         for _ in job.steps(range(2)):
             job.accumulate(compute, [0, 1])
-    assert nn.Linear.forward is stock
     gradients = (each.grad.numpy() for each in model.parameters() if each.grad is not None)
     print("GRADIENTS", name, hashlib.sha256(b"".join(map(bytes, gradients))).hexdigest())
 

@@ -30,27 +30,30 @@ def _notify(parameter: torch.Tensor, gradient: torch.Tensor | None) -> None:
 
 
 def _read(parameter: torch.Tensor) -> object:
-    _notify(parameter, GRAD.__get__(parameter))
-    return GRAD.__get__(parameter)  # An observer may have replaced the gradient.
+    if _observers:  # An observer may replace the gradient.
+        _notify(parameter, GRAD.__get__(parameter))
+    return GRAD.__get__(parameter)
 
 
 def _assign(parameter: torch.Tensor, gradient: torch.Tensor | None = None) -> None:
-    _notify(parameter, gradient)
+    if _observers:
+        _notify(parameter, gradient)
     GRAD.__set__(parameter, gradient)
 
 
 @contextmanager
-def observing_gradients(observer: Observer, classes: Iterable[type] = _CLASSES) -> Iterator[None]:
+def observing_gradients(observer: Observer, classes: Iterable[Any] = _CLASSES) -> Iterator[None]:
     """Calls `observer` for each use of `.grad` within the block. Blocks may nest.
 
-    Patching a class empties Python's attribute caches, which is too slow for every step."""
+    Parameter and ShardedTensor stay patched, since CPython stops caching the attributes of a class
+    that has changed 1,000 times."""
     _observers.append(observer)
-    patched: list[Any] = [cls for cls in classes if "grad" not in vars(cls)]
+    patched = [cls for cls in classes if "grad" not in vars(cls)]
     for cls in patched:
         cls.grad = property(_read, _assign, _assign)
     try:
         yield
     finally:
         _observers.pop()
-        for cls in patched:
+        for cls in set(patched) - set(_CLASSES):
             del cls.grad

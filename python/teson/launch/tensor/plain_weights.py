@@ -42,26 +42,23 @@ _running: _Pass | None = None
 
 @contextmanager
 def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
-    """Patches `Linear.forward` and `ShardedTensor.__mul__` during an item.
+    """Surrounds an item, in which `Linear.forward` and `ShardedTensor.__mul__` gather first.
 
-    Outside items, TorchScript and the exporters find `Linear` as torch has defined it. If the
-    script installs its own `Linear.forward`, before or during the item, that function stays."""
+    The patches stay, and do nothing between items: CPython stops caching the attributes of a class
+    that has changed 1,000 times. If the script installs its own `Linear.forward`, that one stays."""
     global _running
-    for function in (_scale, _is_ordinary_call, _Pass.linear):
-        never_compile(function)
+    if "__mul__" not in vars(ShardedTensor):
+        for function in (_scale, _is_ordinary_call, _Pass.linear):
+            never_compile(function)
+        ShardedTensor.__mul__ = _scale  # type: ignore[method-assign, assignment]
+    if getattr(torch.nn.Linear.forward, "__globals__", None) is vars(torch.nn.modules.linear):
+        never_compile(_forward, with_callees=False)  # Dynamo treats the original the same way.
+        TORCH.replace(_FORWARD, _forward)
     _running = _Pass(prefetcher)
-    ShardedTensor.__mul__ = _scale  # type: ignore[method-assign, assignment]
-    original = torch.nn.Linear.forward
     try:
-        if getattr(original, "__globals__", None) is vars(torch.nn.modules.linear):
-            never_compile(_forward, with_callees=False)  # Dynamo treats the original the same way.
-            TORCH.replace(_FORWARD, _forward)
         yield
     finally:
-        if torch.nn.Linear.forward is _forward:
-            TORCH.replace(_FORWARD, original)
         _running = None
-        del ShardedTensor.__mul__
 
 
 def _forward(self: torch.nn.Linear, input: Tensor) -> Tensor:

@@ -19,30 +19,37 @@ from teson.launch.compat import BLOCKS
 from teson.launch.tensor.sharded_compile import never_compile
 
 _CALL = "transformers.modeling_layers:GradientCheckpointingLayer.__call__"
+_is_rounding = False
 
 
 @contextmanager
 def bf16_activations(args: Any) -> Iterator[None]:
     """Rounds each transformer block's input within the `with` block, if `args` ask for that."""
+    global _is_rounding
     is_asked = getattr(args, "_teson_translated", False) and args.bf16 and not args.torch_compile
-    if not is_asked:
+    if is_asked:
+        _patch_blocks()
+    outer = _is_rounding
+    _is_rounding = bool(is_asked)
+    try:
         yield
-        return
+    finally:
+        _is_rounding = outer
+
+
+@functools.cache
+def _patch_blocks() -> None:
     original = BLOCKS.original(_CALL)
 
     @functools.wraps(original)
     def call(block: torch.nn.Module, *inputs: Any, **keywords: Any) -> Any:
-        if inputs and not torch.compiler.is_compiling():
+        if not torch.compiler.is_compiling() and _is_rounding and inputs:
             inputs = _rounded(inputs[0]), *inputs[1:]
         return original(block, *inputs, **keywords)
 
     never_compile(call, with_callees=False)
     never_compile(_rounded)
     BLOCKS.replace(_CALL, call)
-    try:
-        yield
-    finally:
-        BLOCKS.replace(_CALL, original)
 
 
 def _rounded(stream: object) -> object:

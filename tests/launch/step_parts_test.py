@@ -106,12 +106,19 @@ def doubling(_layer, x):
     return 2 * x
 
 
-def test_linear_is_patched_only_within_an_item_even_if_that_fails(torch, item):
-    stock = torch.nn.Linear.forward
-    with pytest.raises(ZeroDivisionError), item:
-        assert torch.nn.Linear.forward is not stock
-        raise ZeroDivisionError
-    assert torch.nn.Linear.forward is stock
+def test_only_the_first_item_changes_a_class(torch, launch_module):
+    """CPython stops caching the attributes of a class that has changed 1,000 times."""
+    weights, uses = launch_module("tensor.plain_weights"), launch_module("tensor.gradient_use")
+    classes = torch.nn.Linear, torch.nn.Parameter, weights.ShardedTensor
+    layer, x, states = torch.nn.Linear(2, 1), torch.ones(2), []
+    expected = layer(x)
+    for _ in range(2):
+        with weights.plain_weights(prefetcher=None), uses.observing_gradients(print):
+            states.append([dict(vars(each)) for each in classes])
+        states.append([dict(vars(each)) for each in classes])
+    assert all(each == states[0] for each in states)
+    for other in torch.jit.script(layer), torch.export.export(layer, (x,)).module():
+        assert torch.equal(other(x), expected)
 
 
 def test_a_forward_that_the_script_has_set_before_an_item_stays(torch, item, monkeypatch):
@@ -271,7 +278,8 @@ def test_only_a_job_that_nearly_fills_its_gpu_shrinks_its_windows(
     """The state takes 16 GB a worker, and each element of a window 16 bytes."""
     budgets, limits = launch_module("step.window_budget"), []
     monkeypatch.setattr(budgets.gpu_memory, "capacity", lambda _: gigabytes * 10**9)
-    monkeypatch.setattr(budgets, "_peak_bytes", lambda _: 20 * 10**9)  # 90 % leaves 1.6 GB.
+    peaks = []
+    monkeypatch.setattr(budgets, "_peak_bytes", lambda _: peaks[-1])
     workers = launch_module("step.rounds").Workers()
     workers.device, workers.shards = torch.device("cuda"), 8
     sharding = types.SimpleNamespace(usual_window=125e6, steps=0, limit_windows=limits.append)
@@ -280,4 +288,7 @@ def test_only_a_job_that_nearly_fills_its_gpu_shrinks_its_windows(
     for steps in range(4):
         sharding.steps = steps
         budget.before_step(weights)
+        peaks.append(20 * 10**9)  # 90 % leaves 1.6 GB.
+        budget.note_peak()
+        peaks.append(16 * 10**9)  # The script resets the statistics.
     assert limits == expected

@@ -78,6 +78,26 @@ def test_a_periodic_checkpoint_has_a_witness(case):
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize(("factor", "status"), [("now % 1", 0), ("next(hidden())", 1)])
+def test_a_clock_excuses_no_difference(case, factor, status):
+    (case.folder / "a.py").write_text(f"""
+import functools, itertools, time, torch, teson
+job, weight = teson.join(), torch.ones((), requires_grad=True)
+job.keep(weight=weight)
+hidden = functools.lru_cache(itertools.count)
+for step in job.steps(range(12)):
+    now = job.once(time.time)
+    factor = {factor}
+    job.accumulate(lambda x: (weight * x * factor).backward(), [1])
+    weight.grad = None
+    time.sleep(0.2)
+""")
+    sets, kill = ["checkpoint.every=4"], ["kill:replica=0,step=11"]
+    text = launch(case, "run", ["a.py"], sets=sets, inject=kill, status=status).text()
+    assert ("differs in the gradient" in text) == bool(status), text
+
+
+@pytest.mark.soak
 def test_the_survivor_goes_on_without_an_edited_replacement(case):
     script = case.folder / "train.py"
     script.write_text(SCRIPT.read_text())

@@ -206,7 +206,7 @@ for n in job.steps(range(9)):
 
 
 def dynamic_rope():
-    """One worker has plain Python's frequencies, and several have those of each item's length."""
+    """The frequencies depend on the lengths of earlier items."""
     import transformers.models.llama.modeling_llama  # noqa: F401
 
     code = """
@@ -215,17 +215,15 @@ scaling = dict(rope_type="dynamic", factor=2.0, rope_theta=100.0)
 config = LlamaConfig(max_position_embeddings=4, rope_parameters=scaling)
 model[0].rope = LlamaRotaryEmbedding(config)
 def item(length):
-    cos, _ = {}(rows, torch.arange(length)[None])
+    cos, _ = model[0].rope(rows, torch.arange(length)[None])
     model(cos.reshape(-1, 1)).square().mean().backward()
 for n in job.steps(range(4)):
     job.accumulate(item, [9 + n, 6, 2, 7])
     optimizer.step(), model.zero_grad()
 """
-    text, is_same = after_restarts(code.format("model[0].rope"), [2])
-    assert is_same and "teson:" not in text, text
-    expected, _ = after_restarts(code.format("LlamaRotaryEmbedding(config)"), [])
-    text, _ = after_restarts(code.format("model[0].rope"), [2], replicas=2)
-    assert result_of(text) == result_of(expected) and "`model.0.rope` is" in text, text
+    for replicas in (1, 2):
+        text, is_same = after_restarts(code, [2], replicas)
+        assert is_same, text
 
 
 ITEMS = """

@@ -266,6 +266,8 @@ class Quorum(Workers):
         self._end_rehearsal_if_over()
         skipped = self._witness.skipped_value(round_) if self.rehearses else None
         values = [skipped] if skipped else self._run(round_, digests)
+        if round_.kind == RoundKind.once and round_.runs_script:
+            values = [self._witness.repeated(values[0])]
         if round_.kind not in (RoundKind.accumulate, RoundKind.map):
             self.settle(round_, values, None)
         return values
@@ -523,6 +525,8 @@ class Quorum(Workers):
             rollback.current.stamp()
         if gradient:
             self._memory.end_pass()
+            if self.sharding:
+                self._windows.note_peak()
         determinism.record()
         return UNREPEATABLE if given.is_audit and not determinism.has_repeatable_bits() else result
 

@@ -168,7 +168,7 @@ class SideEffects:
             assign_all(recorded_at(each for each in places if not self._may_be_threads(*each)))
             changed = self.census.changed(self._is_thorough)
         if not self._is_alone and (tables := _undo_tables(changed)):
-            report.update(tables=tables, is_cumulative=False)  # See witness.py.
+            report.update({_UNSHARED: listed(tables), "is_cumulative": False})  # See witness.py.
         effects = self._take_back(changed, report)
         self._next = number + 1 if is_in_order else 0
         if self._next == self.count:
@@ -452,13 +452,6 @@ class SideEffects:
 
     def finish(self, reports: list[Changes]) -> None:
         """Applies the changes that `review` has merged, or raises a failed item's exception."""
-        self.workers.warn_once(
-            [name for each in reports for name in each.get("tables", ())],
-            AsUnderTorchrun(
-                "is recomputed for each microbatch. If it depends on earlier inputs, as with "
-                "dynamic RoPE scaling, only one worker or --in-order gives plain Python's result"
-            ),
-        )
         assign_all(self._merged)
         # A round is part of a reference cycle, and must not keep activations until a collection.
         self._merged = {}
@@ -702,14 +695,17 @@ def _moves_on(holder: Holder, key: Hashable) -> bool:
 
 
 def _undo_tables(changed: list[Holder]) -> list[str]:
-    """Resets the compat.POSITION_TABLES modules that replaced a buffer, and returns their names."""
+    """Resets the compat.POSITION_TABLES modules that have replaced a buffer.
+
+    Returns the names of those that remember a length for later items, as dynamic RoPE does."""
     names = []
     for buffers in changed:
         owner = buffers.owner()
         if buffers.key != "_buffers" or not is_declared(owner.value, compat.POSITION_TABLES):
             continue
         if not owner.value.state_dict():
-            names.append(owner.name())
+            if any(getattr(new, "ndim", 0) == 0 for new in owner.differences().values()):
+                names.append(owner.name())
             assign_all(recorded_at(differences_in([buffers, owner])))
     return names
 

@@ -33,7 +33,8 @@ class WindowBudget:
         self._budget = given
         self._limit: int | None = None  # on a window's elements, once there is a budget
         self._is_decided = False
-        self._peak = 0
+        self._highest = 0  # this worker's peak, which outlasts a script's reset of the statistics
+        self._peak = 0  # the replica's peak at the latest decision
 
     def before_step(self, tensors: Collection[torch.Tensor]) -> None:
         """All workers of a replica must call it, with the kept `tensors`."""
@@ -44,6 +45,11 @@ class WindowBudget:
                 self._resize(1)
         elif self._budget and self._limit and self._sharding.steps >= _STEPS_TO_MEASURE:
             self._follow_peak(self._budget, self._limit)
+
+    def note_peak(self) -> None:
+        """Call it as a pass ends."""
+        if self._budget:
+            self._highest = max(self._highest, _peak_bytes(self._workers.device))
 
     def _budget_if_tight(self, tensors: Collection[torch.Tensor]) -> float | None:
         if self._workers.device.type != "cuda":
@@ -56,7 +62,8 @@ class WindowBudget:
 
     def _follow_peak(self, budget: float, limit: int) -> None:
         """A peak never falls, so only a new one says anything about the present windows."""
-        peak = max(self._workers.of_shards(_peak_bytes(self._workers.device)))
+        self.note_peak()
+        peak = max(self._workers.of_shards(self._highest))
         if peak <= self._peak:
             return
         self._peak = peak

@@ -27,6 +27,7 @@ _NONE_BYTES_MAX = 4096  # A longer value is not None.
 _CALL = "the calls of the job"
 _VALUES = "the values"
 _UPDATE = "update"
+_NUMBER = "number"  # the serialized value of a `job.once` that has returned a float
 
 Observation = dict[str, Any]
 
@@ -146,6 +147,19 @@ class Witness:
         self._observe({"the gradient": gradient_digest})
         self._write()  # in case the process does not get through the update
 
+    def repeated(self, value: bytes) -> bytes:
+        """Takes the value of a `job.once`. A checked step gets the float that the first one got.
+
+        Otherwise a clock could be the cause of any difference. No other value is stored, since it
+        might be a secret, or stand for something in an earlier process."""
+        if self._seen is None or len(value) > _NONE_BYTES_MAX or _EFFECTS in value:
+            return value
+        if type(from_bytes(value, torch.device("cpu"))[0]) is not float:
+            return value
+        recorded = self._expected[len(self._seen) - 1] if self._expected else {}
+        self._seen[-1][_NUMBER] = recorded.get(_NUMBER, value.hex())
+        return bytes.fromhex(self._seen[-1][_NUMBER])
+
     def after(self, round_: Round, values: list[bytes], step: int) -> None:
         """Observes a round's values, and remembers those that `skipped_value` may need."""
         call = round_.claims["call"]
@@ -187,10 +201,11 @@ class Witness:
         if len(self._seen) == len(self._expected):
             self.close()
         different = [name for name, value in expected.items() if found.get(name) != value]
+        different = [name for name in different if name != _NUMBER]
         if different and not has_repeatable_bits():  # Only the calls and their items must repeat.
             different = [name for name in different if name in (_CALL, "the items")]
         if different == [_VALUES]:
-            self.doubt = self.doubt or "an item has returned another value, as a clock does"
+            self.doubt = self.doubt or "an item has returned another value, as a server may"
         elif different:
             self.close()
             self._report(_CALL if _CALL in different else ", ".join(different))

@@ -1,5 +1,6 @@
 #include <algorithm>
 #include <bit>
+#include <cstdio>
 #include <filesystem>
 #include <optional>
 #include <set>
@@ -20,6 +21,7 @@
 #include "teson/base/hash.h"
 #include "teson/controller/resolve/unseeded.h"
 #include "teson/controller/session/check_script.h"
+#include "teson/controller/session/debugging.h"
 #include "teson/data/installed_python.h"
 #include "teson/data/source_format.h"
 #include "teson/data/text_reader.h"
@@ -196,10 +198,35 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   return config;
 }
 
+// The lines are comments, since they may follow a batch script.
+Result<void> print_peak_memory(const job::Config& config) {
+  if (config.cluster.workers_per_lane() > 1 || config.cluster.moves_tokens()) {
+    fmt::print("# its memory is unknown, since the estimate covers only replicas and shards\n");
+    return {};
+  }
+  TESON_TRY(const auto python, cluster::model_python(config));
+  TESON_TRY(const auto folder, cluster::make_temporary_folder("teson-dry-run"));
+  auto words = data::python_command("teson.launch.dry_run.main", python.string());
+  append(words, {folder.string(), std::to_string(config.cluster.replicas),
+                 std::to_string(config.cluster.shards), std::to_string(config.script.lanes),
+                 std::to_string(config.cluster.prefetch_mb.value_or(0))});
+  append(words, config.script.command);
+  std::fflush(stdout);
+  const auto estimate = cluster::output_of(words);
+  std::error_code code;
+  std::filesystem::remove_all(folder, code);
+  return estimate.map([](const std::string& text) { fmt::print("{}\n", text); });
+}
+
 Result<int> launch(LaunchArguments& arguments) {
   TESON_TRY(const auto config, script_job(arguments, arguments.parser->remaining()));
-  return arguments.check ? cluster::check_script(config, arguments.session)
-                         : cluster::run_session(config, arguments.session);
+  const cluster::SessionOptions& options = arguments.session;
+  if (arguments.check) return cluster::check_script(config, options);
+  TESON_TRY(const auto status, cluster::run_session(config, options));
+  // With --on or --container, the script and its Python may exist only there.
+  if (options.dry_run && !options.on && !options.hosts.container)
+    TESON_TRY_VOID(print_peak_memory(config));
+  return status;
 }
 
 }  // namespace
@@ -248,6 +275,10 @@ void add_launch(Commands& commands) {
       ->check(number_from(1, 1 << 16));
   add_session_options(*command, *arguments);
   command->get_option("--steps")->description("Checkpoint and stop after this step");
+  command->get_option("--dry-run")
+      ->description(
+          "Check the job, print what would be submitted or started, and estimate a worker's peak "
+          "GPU memory by running the script's first microbatch on fake tensors");
   command->get_option("--rewind")
       ->description(
           "Continue from this checkpoint. Later steps are moved aside. The same command again only "

@@ -16,8 +16,10 @@
 #include "teson/job/public_config.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/serves_calls.h"
 #include "teson/job/spikes.h"
 #include "teson/job/summary.h"
+#include "teson/job/update_numbers.h"
 #include "teson/report/curve.h"
 #include "teson/report/html.h"
 #include "teson/report/page_parts.h"
@@ -43,6 +45,7 @@ struct Run {
   std::vector<job::StepRecord> steps;
   std::vector<job::EventRecord> events;
   std::optional<job::Summary> summary;
+  job::UpdateNumbers updates;  ///< The page shows these numbers. `steps` have them already.
 };
 
 Result<Run> read_run(const fs::path& folder) {
@@ -67,6 +70,11 @@ Result<Run> read_run(const fs::path& folder) {
   // Steps beyond were lost and not done again.
   while (run.summary && !run.steps.empty() && run.steps.back().step > run.summary->steps)
     run.steps.pop_back();
+  run.updates = job::UpdateNumbers(run.steps);
+  run.updates.renumber(run.steps);
+  // Every replicated actor's job runs the same module, after which it is named.
+  if (job::serves_calls(run.config))
+    run.config.run.name = fs::weakly_canonical(folder).filename().string();
   return run;
 }
 
@@ -121,7 +129,8 @@ std::vector<StepValue> validation_of(const Run& run) {
   return values;
 }
 
-// What a replicated actor has given to log_metrics. Several values of one step give their mean.
+// What a Trainer has logged, or a replicated actor has given to log_metrics. An actor's values of
+// one step give their mean. A Trainer's value replaces those from before a rollback or a rewind.
 Json logged_of(const Run& run, std::size_t points) {
   std::map<std::string, std::map<std::int64_t, std::pair<double, int>>> sums;
   std::ifstream file(run.folder / "logged/metrics.jsonl");
@@ -133,7 +142,10 @@ Json logged_of(const Run& run, std::size_t points) {
     if (!step.is_number_integer() || !metrics.is_object()) continue;
     for (const auto& metric : metrics.items()) {
       if (!metric.value().is_number()) continue;
-      auto& [sum, count] = sums[metric.key()][step.get<std::int64_t>()];
+      auto& by_step = sums[metric.key()];
+      const auto at = step.get<std::int64_t>();
+      if (!line->contains("call")) by_step.erase(by_step.lower_bound(at), by_step.end());
+      auto& [sum, count] = by_step[at];
       sum += metric.value().get<double>();
       ++count;
     }
@@ -174,7 +186,7 @@ Json headline_of(const Run& run) {
     summary.tokens = run.steps.back().tokens;
     double tokens = 0, seconds = 0;
     for (const auto& step : run.steps) {
-      if (!step.is_empty) summary.loss_last = step.loss;
+      summary.loss_last = step.loss;
       tokens += step.tokens_per_s * step.seconds;
       seconds += step.seconds;
     }
@@ -201,8 +213,9 @@ Json rewinds_of(const Run& run) {
   Json rewinds = Json::array();
   for (const auto& event : run.events) {
     if (event.kind != EventKind::rewound || !event.step) continue;
-    rewinds.push_back(
-        {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"changes", event.cause}});
+    rewinds.push_back({{"step", run.updates.at(*event.step)},
+                       {"time", job::iso_time(event.wall_ns)},
+                       {"changes", event.cause}});
   }
   return rewinds;
 }
@@ -215,8 +228,9 @@ Json audits_of(const Run& run) {
     if (event.cause == "clean") {
       ++clean;
     } else {
-      failed.push_back(
-          {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"found", event.cause}});
+      failed.push_back({{"step", run.updates.at(*event.step)},
+                        {"time", job::iso_time(event.wall_ns)},
+                        {"found", event.cause}});
     }
   }
   return {{"clean", clean}, {"failed", std::move(failed)}};
@@ -262,7 +276,7 @@ Json time_of(const Run& run) {
                         {"evidence", failure.evidence},
                         {"steps_lost", failure.steps_lost},
                         {"seconds_lost", number(failure.seconds_lost)},
-                        {"step", failure.step},
+                        {"step", run.updates.at(failure.step)},
                         {"at", number(failure.at)},
                         {"back", number(failure.back)},
                         {"detect", exact(failure.detect_ms)},
@@ -296,7 +310,7 @@ Json time_of(const Run& run) {
 // Only a script knows its length.
 std::int64_t steps_planned(const Run& run) {
   if (!job::is_script(run.config)) return run.config.train.steps;
-  return std::max(run.summary ? run.summary->steps_planned : 0,
+  return std::max(run.summary ? run.updates.at(run.summary->steps_planned) : 0,
                   run.steps.empty() ? 0 : run.steps.back().step);
 }
 
@@ -309,7 +323,7 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
   if (!run.summary) {
     const SavedStep saved = newest_checkpoint(run.events);
     json["live"] = {{"written", wall_ns() / 1'000'000'000},
-                    {"step", saved.step},
+                    {"step", run.updates.at(saved.step)},
                     {"saved", saved.seconds},
                     {"kind", saved.kind}};
   }

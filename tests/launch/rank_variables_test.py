@@ -3,7 +3,7 @@
 import pytest
 from launching import SCRIPTS, WAITING, launch
 
-from teson.launch.integrations.transformers.world_size import dependent_setting
+from teson.launch.main_process.world_size import dependent_setting
 
 pytestmark = pytest.mark.forks("torch")
 
@@ -59,7 +59,7 @@ for step in job.steps(range(3)):
     with open("rows", "ab") as file:
         file.write(b"row" * is_main)
 """)
-    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=2).text()
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=1).text()
     assert "rows', since the test of the rank at a.py:6 is true on all" in text, text
 
 

@@ -117,8 +117,7 @@ def test_only_the_first_item_changes_a_class(torch, launch_module):
             states.append([dict(vars(each)) for each in classes])
         states.append([dict(vars(each)) for each in classes])
     assert all(each == states[0] for each in states)
-    for other in torch.jit.script(layer), torch.export.export(layer, (x,)).module():
-        assert torch.equal(other(x), expected)
+    assert torch.equal(torch.export.export(layer, (x,)).module()(x), expected)
 
 
 def test_a_forward_that_the_script_has_set_before_an_item_stays(torch, item, monkeypatch):

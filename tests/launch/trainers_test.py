@@ -159,6 +159,10 @@ def test_sft(case):
     assert_one_result(
         case, SCENARIOS if IS_WHOLE else [sharded_and_then_resharded], command, history(case)
     )
+    name = "mean_token_accuracy"
+    lines = map(json.loads, (case.folder / "one/logged/metrics.jsonl").read_text().splitlines())
+    charted = {line["step"]: line["metrics"][name] for line in lines if name in line["metrics"]}
+    assert charted == {line["step"]: line[name] for line in history(case)("one") if name in line}
 
 
 @pytest.mark.soak

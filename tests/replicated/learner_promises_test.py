@@ -249,6 +249,24 @@ def test_a_run_branches_rewinds_and_takes_edits(case, spawn, faults):
     assert_pulls(learner, 1, 4)
     assert call(learner.evaluate) == started
     assert logged(folder) == [(1, 0.1), (2, 0.4)] and faults.empty()
+    with pytest.raises(RuntimeError, match="only in an endpoint"):
+        log_metrics(reward=1)
+    learner.stop().get()
+    assert_tools_count_updates(case, spawn)
+
+
+def assert_tools_count_updates(case, spawn):
+    """`run` has saved and rewound between its two updates, and `plain` has not."""
+    plain = spawn(Researcher, run_dir=case.folder / "plain")
+    call(plain.train, 1)
+    call(plain.train, 4)
+    plain.stop().get()
+    program = TESON.absolute()
+    assert "No difference in the 2 steps" in run(case, program, "diff", "run", "plain").stdout
+    assert "cannot be replayed" in run(case, program, "replay", "run", "--step=1", status=2).stderr
+    run(case, program, "report", "run", "plain")
+    page = (case.folder / "report.html").read_text()
+    assert '"name":"run"' in page and page.count('"loss":{"steps":[1,2]') == 2
 
 
 HANGING = """

@@ -17,7 +17,7 @@ training.loss training.models training.hf training.models.hooks training.models.
 training.prepare training launch launch.compat launch.calls launch.runtime launch.files
 launch.tensor launch.state launch.graph launch.splitting launch.data launch.step launch.job
 launch.current launch.serving launch.main_process launch.integrations launch.preflight
-launch.command launch.standby launch.worker replicated monarch bench""".split()
+launch.command launch.standby launch.dry_run launch.worker replicated monarch bench""".split()
 TABLES = {
     "launch": "launch/compat.py",
     "moe": "launch/compat.py",
@@ -25,7 +25,7 @@ TABLES = {
 }
 FILES_MAX = 20
 IMPORTERS = ("import_module", "__import__")
-PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$)[A-Za-z]\w*")  # not ours, nor a namedtuple's
+PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$|asdict$)[A-Za-z]\w*")  # not ours, nor a namedtuple's
 
 
 def layer_of(module):

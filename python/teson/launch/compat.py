@@ -101,6 +101,20 @@ TORCH_SHARDED = Dependency(
         "torch.utils._foreach_utils": "_foreach_supported_types=",
     },
 )
+FAKE_TENSORS = TORCH._replace(
+    names={
+        "torch._subclasses.fake_tensor": "FakeTensorMode",
+        "torch.utils._python_dispatch": "TorchDispatchMode",
+        "torch.utils._pytree": "tree_leaves",
+        "torch:ops.aten": "_local_scalar_dense _to_copy",
+        "torch:autocast": "__init__=",
+        "torch.utils": "swap_tensors=",
+        "torch.autograd": "backward=",
+        "torch.nn.functional": "scaled_dot_product_attention=",
+        "torch.optim:Optimizer": "__init__=",
+    },
+    purpose="Only in `--dry-run`.",
+)
 TORCH_GPU = Dependency(
     "torch",
     "2.7 to 2.16",
@@ -277,6 +291,9 @@ SPLIT_TORCH = TORCH._replace(
 )
 ARGUMENTS = PRETRAINED._replace(
     names={"transformers.training_args:TrainingArguments": "__post_init__="}
+)
+DRY_TRAINER = PRETRAINED._replace(
+    names={"transformers.trainer:Trainer": "train="}, purpose=FAKE_TENSORS.purpose
 )
 _MAIN = "is_main_process= is_local_main_process= wait_for_everyone="
 _ZERO = "is_world_process_zero= is_local_process_zero="

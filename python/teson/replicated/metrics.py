@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, SupportsFloat
 
-from teson.actor import native
+from teson.actor import native, process
 
 from .receipts import Logged, metrics_in
 
@@ -30,7 +30,7 @@ def log_metrics(step: int | None = None, **metrics: SupportsFloat) -> None:
         log_metrics(reward=rewards.mean(), kl=kl)
 
     Call it in an endpoint of a replicated actor. Each call is recorded once, whatever is replayed.
-    Anywhere else, as when you debug the class in plain Python, nothing is recorded.
+    In a program that has started no actor, as when you debug the class, nothing is recorded.
 
     Args:
         step: The position on the horizontal axis. By default that is the number of times that the
@@ -38,7 +38,7 @@ def log_metrics(step: int | None = None, **metrics: SupportsFloat) -> None:
         **metrics: Numbers, or tensors of one element, by name.
     Raises:
         TypeError: A value is not a number.
-        RuntimeError: The caller is a microbatch, which should return its numbers instead.
+        RuntimeError: The caller is a microbatch, another actor or the main program.
     """
     if step is not None and (type(step) is not int or not 0 <= step < 1 << 53):
         raise TypeError(f"log_metrics: expected a step of at least 0, found {step!r}")
@@ -52,6 +52,11 @@ def log_metrics(step: int | None = None, **metrics: SupportsFloat) -> None:
             raise TypeError(f"log_metrics: expected one number as {name}, found {found}") from None
     if _log:
         _log(step, numbers)
+    elif process.is_running():
+        raise RuntimeError(
+            "log_metrics records only in an endpoint of a replicated actor; pass the numbers to "
+            "such an endpoint"
+        )
 
 
 @contextlib.contextmanager

@@ -45,8 +45,10 @@ std::string figures_that_differ(const job::StepRecord& left, const job::StepReco
 
 // The first step whose lanes had other samples, whichever replicas computed them.
 Result<std::optional<std::int64_t>> first_other_ledger_line(const Runs& runs) {
-  TESON_TRY(const auto left, job::read_ledger(runs[0]->paths.ledger()));
-  TESON_TRY(const auto right, job::read_ledger(runs[1]->paths.ledger()));
+  TESON_TRY(auto left, job::read_ledger(runs[0]->paths.ledger()));
+  TESON_TRY(auto right, job::read_ledger(runs[1]->paths.ledger()));
+  runs[0]->updates.renumber(left);
+  runs[1]->updates.renumber(right);
   const auto samples = [](const job::LaneEntry& entry) {
     return std::pair(entry.lane, entry.sample_hash);
   };
@@ -158,12 +160,13 @@ std::string causes_at(const Runs& runs, std::int64_t step, bool has_other_sample
 void compare_last_weights(const Runs& runs, Comparison& comparison) {
   const auto left = job::read_summary(runs[0]->paths.summary());
   const auto right = job::read_summary(runs[1]->paths.summary());
-  if (!left || !right || left->steps != right->steps || left->weights_sha256.empty() ||
-      right->weights_sha256.empty() || !runs[0]->find(left->steps) || !runs[1]->find(left->steps))
+  if (!left || !right || left->weights_sha256.empty() || right->weights_sha256.empty()) return;
+  const std::int64_t last = runs[0]->updates.at(left->steps);
+  if (last != runs[1]->updates.at(right->steps) || !runs[0]->find(last) || !runs[1]->find(last))
     return;
   comparison.details =
       unless_equal("weights after it", left->weights_sha256, right->weights_sha256);
-  if (!comparison.details.empty()) comparison.differs_at = left->steps;
+  if (!comparison.details.empty()) comparison.differs_at = last;
 }
 
 }  // namespace

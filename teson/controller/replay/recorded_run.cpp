@@ -22,6 +22,9 @@ Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
   run.config.run.dir = std::filesystem::absolute(dir).string();
   TESON_TRY(run.steps, job::read_step_records(run.paths.metrics()));
   TESON_TRY(run.events, job::read_event_records(run.paths.events()));
+  run.updates = job::UpdateNumbers(run.steps);
+  run.updates.renumber(run.steps);
+  run.updates.renumber(run.events);
   if (!run.steps.empty()) return run;
   return fail(ErrorKind::invalid, "the run in '{}' has committed no step; train it first",
               dir.string());

@@ -9,6 +9,7 @@
 #include "teson/job/config.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
+#include "teson/job/update_numbers.h"
 
 namespace teson::cluster {
 
@@ -26,6 +27,7 @@ struct RecordedRun {
 
   job::RunPaths paths;  ///< as the user has named them
   job::Config config;   ///< its run.dir is where the folder is now
+  job::UpdateNumbers updates;  ///< which have renumbered `steps` and `events`
   std::vector<job::StepRecord> steps;
   std::vector<job::EventRecord> events;
 };

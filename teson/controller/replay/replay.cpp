@@ -23,6 +23,7 @@
 #include "teson/job/downloads.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/replay_order.h"
+#include "teson/job/serves_calls.h"
 
 namespace teson::cluster {
 namespace fs = std::filesystem;
@@ -68,6 +69,11 @@ void take_length_of_checkpoint(ReplayStart& start, std::int64_t step) {
 Result<ReplayStart> find_start(const ReplayRequest& request, bool may_be_next) {
   ReplayStart start;
   TESON_TRY(start.run, RecordedRun::read(request.run));
+  if (job::serves_calls(start.run.config)) {
+    return fail(ErrorKind::invalid,
+                "a replicated actor's step cannot be replayed, since its input is a call; branch "
+                "from a named checkpoint with start_from, and repeat the calls");
+  }
   const std::int64_t step = request.step, last = start.run.steps.back().step;
   if (start.run.find(step) == nullptr && !(may_be_next && step == last + 1)) {
     return fail(ErrorKind::invalid, "--step: '{}' has no record of step {}; its last step is {}",

@@ -25,7 +25,7 @@ const timeOf = run => run.time.sessions.length === 1 && run.headline.seconds || 
 
 // Curves over steps. Each of `parts` is a label and a function that gives a run's curve, and each curve has its own colour.
 // Where points stand for several steps, a band shows the least and the most. `options.spikes` names the metric whose spikes are marked.
-// With `options.logged`, the steps are an actor's own, so the job's failures are not marked.
+// With `options.logged`, the values are the script's own, so a curve of zeros is shown too.
 function chart(title, parts, options = {}) {
   const readout = make('div', {className: 'readout'});
   const place = make('div');
@@ -63,9 +63,9 @@ function chart(title, parts, options = {}) {
       scales: {x: {time: false}, y: options.log ? {distr: 3} : {}},
       axes: [{...axis, size: 28, values: (_, ticks) => ticks.map(tick => Number.isInteger(tick) ? short(tick) : '')},
              {...axis, size: 54, grid: options.log ? powers : grid, values: (_, ticks) => ticks.map(tick => known(tick) ? short(tick) : '')}],
-      cursor: {sync: {key: options.logged ? 'logged' : 'steps', setSeries: false}, y: false, points: {show: false}, drag: {x: true, y: false}},
+      cursor: {sync: {key: 'steps', setSeries: false}, y: false, points: {show: false}, drag: {x: true, y: false}},
       hooks: {
-        drawAxes: options.logged ? [] : [u => {
+        drawAxes: [u => {
           const context = u.ctx;
           context.save();
           context.lineWidth = devicePixelRatio;
@@ -341,8 +341,8 @@ document.querySelector('main').append(...[
       : `${runs[0].status} · ${runs[0].folder} · drag over a curve to look closer, a double click shows all again`}),
     !several && runs[0].live ? liveLine(runs[0].live) : null),
   figures(),
-  loggedCharts(),
   chart('Loss', [named('training', 'loss'), ['validation', run => run.validation]], {height: 320, spikes: 'loss'}),
+  loggedCharts(),
   runs.every(run => run.is_torchrun) ? null : spikeTable(),
   make('div', {className: 'two'}, ...[
     ...[...titles].map(([name, title]) => metricChart(name, title)),

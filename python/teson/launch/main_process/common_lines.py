@@ -16,14 +16,12 @@ import tempfile
 import weakref
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from typing import IO, Any
 
 from teson.common.file_events import muted
-from teson.launch.compat import Original
+from teson.launch.compat import PYTHON, Original
 from teson.launch.files import appends
-from teson.launch.files.interception import intercepting
 from teson.launch.files.unshared import UnsharedPaths
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import is_scripts_call
@@ -43,8 +41,8 @@ class CommonLines:
         self._written = Counter[str]()  # bytes since the last round, by path
         self._held: dict[str, IO[bytes]] = {}
         self._own: set[str] = set()  # the logs that no leader writes, such as another host's
-        self._patches = ExitStack()
-        self._patches.enter_context(intercepting(self._open))
+        for name in ("builtins:open", "io:open"):
+            PYTHON.wrap(name)(self._open)
         process.worker().round_listeners.append(self._end_round)
 
     def _open(self, original: Original, /, *arguments: object, **keywords: object) -> object:
@@ -55,7 +53,9 @@ class CommonLines:
             if path not in self._unshared:
                 appends.current.forget(path)
                 stream.reconfigure(write_through=True)
-                vars(stream.buffer)["write"] = partial(self._write, weakref.ref(stream.buffer), path)
+                vars(stream.buffer)["write"] = partial(
+                    self._write, weakref.ref(stream.buffer), path
+                )
         return stream
 
     def _write(self, reference: Callable[[], Any], path: str, data: bytes) -> object:

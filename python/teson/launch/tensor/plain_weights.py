@@ -45,7 +45,7 @@ def plain_weights(prefetcher: WeightPrefetcher) -> Iterator[None]:
     """Surrounds an item, in which `Linear.forward` and `ShardedTensor.__mul__` gather first.
 
     The patches stay, and do nothing between items: CPython stops caching the attributes of a class
-    that has changed 1,000 times. If the script installs its own `Linear.forward`, that one stays."""
+    that has changed 1,000 times. A script's own `Linear.forward` is left alone."""
     global _running
     if "__mul__" not in vars(ShardedTensor):
         for function in (_scale, _is_ordinary_call, _Pass.linear):

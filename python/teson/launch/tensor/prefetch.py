@@ -41,6 +41,13 @@ class _Repeats:
         return is_due and self._is_short()
 
 
+def usual_window(model_elements: int, window_mb: float | None) -> int:
+    """Returns the number of elements in a window."""
+    if window_mb is not None:
+        return max(int(window_mb * (1 << 18)), 1)
+    return max(_ELEMENTS_MIN, model_elements // 64)
+
+
 class WeightPrefetcher:
     """Predicts each read of a weight from the two reads before. A wrong guess only costs time.
 
@@ -100,9 +107,7 @@ class WeightPrefetcher:
         self.window = self.limit or self.usual_window(model_elements)
 
     def usual_window(self, model_elements: int) -> int:
-        if self._window_mb is not None:
-            return max(int(self._window_mb * (1 << 18)), 1)
-        return max(_ELEMENTS_MIN, model_elements // 64)
+        return usual_window(model_elements, self._window_mb)
 
     def forget(self) -> None:
         """Drops the gathered weights, since they may be about to change."""

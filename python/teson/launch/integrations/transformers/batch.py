@@ -9,10 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 from teson.launch import current
+from teson.launch.main_process.world_size import dependent_setting
 from teson.launch.runtime import process
 from teson.launch.runtime.settings import source_files
-
-from .world_size import dependent_setting
 
 _SCALED = ("gradient_accumulation_steps", "steps_per_generation", "generation_batch_size")
 

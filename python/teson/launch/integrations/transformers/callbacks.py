@@ -34,7 +34,7 @@ from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, res
 from teson.notices import NotChecked
 
 from .guarded_state import GuardedState
-from .trackers import Trackers, is_tracker
+from .trackers import Trackers, is_tracker, record_for_report
 
 _REPORTING = ("on_log", "on_save", "on_evaluate", "on_predict")
 _BEGINNING = ("on_init_end", "on_train_begin")
@@ -204,6 +204,8 @@ class JobCallbackHandler(CallbackHandler):
         # Any worker may become the leader, and then needs what the first events have set up.
         is_guarded = event in _BEGINNING and is_everywhere
         state.is_world_process_zero = state.is_local_process_zero = is_guarded or is_main
+        if event == "on_log" and leads:
+            record_for_report(runner.workers.step, details["logs"])
         trackers = list(filter(is_tracker, callbacks))
         tracks = trackers and leads and not os.environ.get("TESON_NO_TRACKERS")
         for each in callbacks:

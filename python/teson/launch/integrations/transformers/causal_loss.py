@@ -65,7 +65,8 @@ def _is_defined_in(module: ModuleType, function: object) -> bool:
 def _is_worth_chunks(logits: Tensor) -> bool:
     if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
         return False
-    return type(logits) is Tensor and logits.itemsize == 2 and logits.numel() > 2 * _CHUNK_ELEMENTS
+    is_plain = type(logits) is Tensor or hasattr(logits, "fake_mode")  # as in a dry run
+    return is_plain and logits.itemsize == 2 and logits.numel() > 2 * _CHUNK_ELEMENTS
 
 
 def _causal_loss(

@@ -107,6 +107,8 @@ def _announce(args: Any, what: str, notes: list[str]) -> None:
     args._teson_translated = True
     if args.bf16 or args.fp16:
         notes.append("trainable weights are kept in fp32")
+    if not process.current:  # a dry run
+        return
     shards = process.worker().settings["cluster.shards"]
     if process.worker().shards == 1:
         notes.append("each worker holds the whole model, so give --shards N to shard it")

@@ -5,12 +5,16 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
+import json
+import math
 import os
 import pathlib
 import re
 from collections.abc import Callable
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
+from teson.common.file_events import muted
 from teson.common.replacing import replacing
 from teson.launch.runtime import process
 from teson.launch.state.values import digest
@@ -19,6 +23,8 @@ if TYPE_CHECKING:
     from transformers import TrainerControl, TrainingArguments
 
 _TIMINGS = ("_runtime", "_per_second", "_time")
+# The run has its own records of these, or they describe a whole training.
+_RECORDED = "loss eval_loss grad_norm learning_rate epoch train_loss total_flos".split()
 # This pattern matches the step in W&B's protobuf HistoryItem.
 _WANDB_STEP = re.compile(rb"train/global_step\x82\x01.(\d+)")
 _numbers = itertools.count()
@@ -36,6 +42,20 @@ def is_tracker(callback: object) -> bool:
     return any(
         cls.__module__.startswith("transformers.integrations") for cls in type(callback).__mro__
     )
+
+
+@muted()
+def record_for_report(step: int, logs: dict[str, Any]) -> None:
+    """Adds a Trainer's own metrics to the run's folder (docs/formats/run_folder.md)."""
+    own = {k: v for k, v in logs.items() if k not in _RECORDED and not k.endswith(_TIMINGS)}
+    metrics = {k: float(v) for k, v in own.items() if isinstance(v, Real) and math.isfinite(v)}
+    if not metrics:
+        return
+    path = pathlib.Path(process.worker().settings["run_dir"], "logged/metrics.jsonl")
+    with contextlib.suppress(OSError):  # The training must not fail for want of a chart.
+        path.parent.mkdir(exist_ok=True)
+        with path.open("ab") as file:
+            file.write(json.dumps({"step": step, "metrics": metrics}).encode() + b"\n")
 
 
 def _last_written_step(run: Any) -> int:

@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 from teson.launch.step.loop_source import nodes_in, syntax_of
 
 # These are the names that torchrun, torch, accelerate and transformers give to the number.
-_SOURCES = "WORLD_SIZE LOCAL_WORLD_SIZE world_size get_world_size num_processes device_count".split()
+_SOURCES = (
+    "WORLD_SIZE LOCAL_WORLD_SIZE world_size get_world_size num_processes device_count".split()
+)
 _SETTINGS = """gradient_accumulation_steps per_device_train_batch_size steps_per_generation
     generation_batch_size learning_rate lr weight_decay max_steps num_train_epochs warmup_steps
     num_warmup_steps num_training_steps""".split()

@@ -1,0 +1,1 @@
+"""`teson launch --dry-run`: estimates a script's peak GPU memory without a GPU."""

@@ -8,8 +8,6 @@ Outcome AttemptLog::conclude(EndedAttempt attempt, const Progress& progress) {
   attempt.last_step = progress.step();
   attempt.furthest_step = furthest_step_;
   attempt.saved_step = job_.history.highest_saved_step();
-  const auto first_save = job_.saved.upper_bound(attempt.first_step);
-  attempt.has_passed_save = first_save != job_.saved.end() && *first_save < attempt.last_step;
   // A group of torchft is healed past its own steps and saves, so they say nothing about its work.
   if (job_.settings.uses_torchft) attempt.first_step = attempt.last_step;
   ended_.push_back(std::move(attempt));

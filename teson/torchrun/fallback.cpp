@@ -54,13 +54,20 @@ nlohmann::ordered_json Fallback::past(bool lists_files) const {
           {"earlier_run", notes_.earlier_run},
           {"unfinished", notes_.unfinished},
           {"run_began_ns", notes_.began_ns},
+          {"seed", notes_.seed},
           {"verdict", restore_.empty() ? without_check : "pending"}};
 }
 
 void Fallback::begin_attempt() {
-  if (!std::exchange(will_undo_, false)) return;
-  notes_.undone = std::exchange(notes_.unfinished, {});
-  restore_.insert(restore_.end(), notes_.undone.rbegin(), notes_.undone.rend());
+  for (; saves_to_undo_ > 0; --saves_to_undo_) {
+    restore_.push_back(notes_.unfinished.back());
+    notes_.undone.insert(notes_.undone.begin(), notes_.unfinished.back());
+    notes_.unfinished.pop_back();
+  }
+}
+
+bool Fallback::undo_last_save() {
+  return notes_.undone.empty() && (saves_to_undo_ > 0 || undo_unfinished_saves(1));
 }
 
 void Fallback::on_unchecked_attempt(const std::string& label) {
@@ -73,7 +80,11 @@ void Fallback::on_accepted(bool keeps_files) {
   if (!keeps_files) {
     obsolete_ = notes_.unfinished;
     obsolete_.insert(obsolete_.end(), restore_.begin(), restore_.end());
+    // The script will write that checkpoint again.
+    if (notes_.unfinished_step > 0 && !notes_.undone.empty())
+      obsolete_.push_back(notes_.undone.back() + "-undone");
   }
+  job_.set_unfinished_step(0);
   notes_.unfinished.clear();
   notes_.undone.clear();
   failed_starts_ = 0;
@@ -116,21 +127,21 @@ bool Fallback::on_failed_start(const Choice& choice) {
 }
 
 bool Fallback::on_wrong_state(const Choice& choice, const std::string& refusal) {
-  const bool has_undone = undo_unfinished_saves();
+  const bool has_undone = undo_unfinished_saves(notes_.unfinished.size());
   if (has_undone) refusal_ = refusal;
   const bool has_rejected = job_.history.newest_complete_save() == nullptr && reject(choice);
   return has_undone || has_rejected;
 }
 
-bool Fallback::undo_unfinished_saves() {
+bool Fallback::undo_unfinished_saves(std::size_t count) {
   if (notes_.unfinished.empty()) return false;
-  will_undo_ = true;
+  saves_to_undo_ = count;
   const auto& saves = job_.history.saves;
   const bool is_named = !saves.empty() && !saves.back().is_complete;
   job_.journal.warning(
       job::Topic::cost,
-      fmt::format("a failure may have interrupted the last save{}, so the next attempt gets the "
-                  "files from before it. "
+      fmt::format("a failure may have interrupted the last save{}, or the code after it, so the "
+                  "next attempt gets the files from before it. "
                   "Its own files move to kept/{}-undone in the run folder",
                   is_named ? fmt::format(", of '{}'", saves.back().name) : "",
                   notes_.unfinished.back()));

@@ -26,6 +26,9 @@ class Fallback {
 
   /// Saves are undone only now, so that a stop between two attempts finds them in place.
   void begin_attempt();
+  /// Has the next attempt start from the checkpoint before Notes::unfinished_step. Returns false if
+  /// that has been tried, or the earlier files are not kept.
+  bool undo_last_save();
   /// Marks the file changes of the attempt with this label to be undone, unless its resume is
   /// accepted.
   void on_unchecked_attempt(const std::string& label);
@@ -59,7 +62,7 @@ class Fallback {
   std::vector<std::string> take_obsolete();
 
  private:
-  bool undo_unfinished_saves();
+  bool undo_unfinished_saves(std::size_t count);
   bool reject(const Choice& choice);
 
   JobProgress& job_;
@@ -68,7 +71,7 @@ class Fallback {
   std::vector<std::string> rejected_;            ///< paths
   std::string refusal_;
   int failed_starts_ = 0;
-  bool will_undo_ = false;
+  std::size_t saves_to_undo_ = 0;  ///< the newest of Notes::unfinished
   bool puts_back_ = false;
 };
 

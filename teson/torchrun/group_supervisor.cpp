@@ -137,7 +137,11 @@ void GroupSupervisor::on_rank_report(int node, int rank, RankReport kind, JsonFi
   if (kind == RankReport::stage_began || (kind == RankReport::joined && !message.flag("trains")))
     job_.progress.restart_timer(replica_).on_started_up(now());
   if (kind == RankReport::write) {
-    attempt_.waiting_writes.emplace_back(now(), Write::read(message));
+    Write write = Write::read(message);
+    write.is_final = !attempt_.life.is_running() || parts_.stops.is_stopping() ||
+                     attempt_.sequel.is_set() || attempt_.ranks.is_past_stage();
+    saves_->announce(write.save);
+    attempt_.waiting_writes.emplace_back(now(), std::move(write));
   } else if (kind == RankReport::returned) {
     if (attempt_.life.is_running()) attempt_.teardown.on_returned(rank);
   } else if (kind == RankReport::committed) {
@@ -563,6 +567,10 @@ void GroupSupervisor::on_failure() {
     run_.journal.warning(job::Topic::cost,
                          "a disk is full, so from now on, saves keep no earlier files");
   if (is_disk_full(first)) snapshots().give_up("a disk is full");
+  // A crash during Python's exit has cut off none of the script.
+  if (progress().step() > 0 && first.kind != RankFailure::Kind::exit_code &&
+      attempt_.teardown.have_all_returned(progress().world_size()))
+    job_.progress.set_unfinished_step(0);
   const Resumption::Excuse excuse = resumption_.on_failure(first, log_.has_restarts_left());
   if (excuse == Resumption::Excuse::checkpoint) conclude({.failure = first, .falls_back = true});
   if (excuse != Resumption::Excuse::none) return;

@@ -122,6 +122,8 @@ nlohmann::ordered_json as_json(const Notes& notes) {
           {"earlier_run", notes.earlier_run},
           {"group_difference", notes.group_difference},
           {"undone", notes.undone},
+          {"unfinished_step", notes.unfinished_step},
+          {"seed", notes.seed},
           {"training_failure", notes.training_failure}};
 }
 
@@ -155,6 +157,8 @@ void History::read(std::string_view line) {
       read.undone = fields.texts("undone");
       read.training_failure = fields.text("training_failure");
     }
+    read.unfinished_step = fields.optional_whole<std::int64_t>("unfinished_step").value_or(0);
+    read.seed = fields.optional_whole<std::int64_t>("seed").value_or(0);
     if (fields.check()) notes = std::move(read);
   } else if (fields.is_set("input")) {
     inputs[fields.text("input")] = fields.text("digest");
@@ -212,21 +216,10 @@ bool History::has_uneven_ranks() const {
   return std::ranges::any_of(steps, &Fingerprint::has_idle_rank);
 }
 
-// A scheduler that begins anew sets its first rate, unless the optimizer's loaded state hides that.
-bool History::restarts_schedule(std::int64_t resumed, const Fingerprint& last,
-                                const Fingerprint& next) const {
-  if (next.before.optimizer != last.after.optimizer) return false;  // a new stage
-  const std::uint64_t first = steps.front().rates;
-  const auto second =
-      std::ranges::find_if(steps, [&](const Fingerprint& print) { return print.rates != first; });
-  if (second == steps.end() || second->step > last.step) return false;
-  // A new scheduler would have changed the rates by now, so this is a decay to the same rates.
-  if (next.step - resumed > second->step) return false;
-  const auto jumps_alike = [&](const Fingerprint& one, const Fingerprint& later) {
-    return later.step == one.step + 1 && one.rates == last.rates && later.rates == next.rates;
-  };
-  return (next.rates == first || next.rates == second->rates) &&
-         std::ranges::adjacent_find(steps, jumps_alike) == steps.end();
+const Fingerprint* History::find_step(std::int64_t step) const {
+  const auto newest_first = std::views::reverse(steps);
+  const auto found = std::ranges::find(newest_first, step, &Fingerprint::step);
+  return found == newest_first.end() ? nullptr : &*found;
 }
 
 std::optional<std::int64_t> History::step_with_data_of(const Fingerprint& print) const {
@@ -236,11 +229,15 @@ std::optional<std::int64_t> History::step_with_data_of(const Fingerprint& print)
   return same == steps.end() ? std::nullopt : std::optional(same->step);
 }
 
+std::string History::describe_other_data(const Fingerprint& print) const {
+  const auto same = step_with_data_of(print);
+  return fmt::format("{}. Restore the data loader's position and its random state",
+                     same ? fmt::format("the data of step {}", *same) : "other inputs than before");
+}
+
 bool History::has_other_data(const Fingerprint& print, bool is_first_of_attempt) const {
   if (print.inputs == 0) return false;
-  const auto newest_first = std::views::reverse(steps);
-  if (const auto original = std::ranges::find(newest_first, print.step, &Fingerprint::step);
-      original != newest_first.end()) {
+  if (const Fingerprint* const original = find_step(print.step)) {
     // Another world size has other batches, and a start may add a pass with a mock batch.
     return original->inputs != 0 && original->inputs != print.inputs &&
            original->layout == print.layout && original->passes == print.passes;
@@ -257,25 +254,21 @@ std::map<std::string, History::Difference> History::compare(const Fingerprint& f
   std::map<std::string, Difference> found;
   const bool has_inputs = first.inputs != 0 && again.inputs != 0;
   if (has_inputs && first.inputs != again.inputs) {
-    // Inputs that no step has had may be the same samples with another augmentation.
-    const auto same = step_with_data_of(again);
-    found["data"] = {
-        fmt::format("{}. Restore the data loader's position and its random state",
-                    same ? fmt::format("the data of step {}", *same) : "other inputs than before"),
-        /*is_unsound=*/same.has_value()};
+    // A model that generates its own inputs gets others once rounding has changed its weights.
+    found["data"] = {describe_other_data(again),
+                     /*is_unsound=*/step_with_data_of(again) || first.before == again.before};
   }
   if (first.rates != again.rates) {
     found["learning rate"] = {"another learning rate than before. Restore the scheduler's state",
                               /*is_unsound=*/true};
   }
   if (has_inputs && first.random != again.random) {
-    found["random numbers"] = {
-        "other random numbers than before, as for dropout. Restore each rank's RNG state"};
+    found["random numbers"] = {other_random_numbers};
   }
   if (found.empty() && first.before == again.before &&
       std::abs(first.loss - again.loss) > loss_tolerance * std::abs(first.loss) + loss_noise) {
-    found["loss"] = {fmt::format("a loss of {:.4g} instead of {:.4g}. Restore the model's buffers "
-                                 "and frozen weights, and the gradient scaler",
+    found["loss"] = {fmt::format("a loss of {:.4g} instead of {:.4g}. Restore all that the loss "
+                                 "depends on, such as a generator or the gradient scaler",
                                  again.loss, first.loss),
                      /*is_unsound=*/has_inputs};
   }

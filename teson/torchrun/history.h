@@ -89,6 +89,10 @@ struct Notes {
   std::string group_difference{};
   /// The labels of the saves that Fallback has undone, oldest first, until that has proved right.
   std::vector<std::string> undone{};
+  /// The step whose checkpoint the script has begun to write, until the script has also run the
+  /// code that follows the save. A resume from that checkpoint would skip that code. Otherwise 0.
+  std::int64_t unfinished_step = 0;
+  std::int64_t seed = 0;  ///< from which the ranks' random generators begin in each attempt
   std::string training_failure{};  ///< the cause that has ended the last attempt that trained
 };
 
@@ -123,16 +127,17 @@ struct History {
   /// Whether the script turned to a new optimizer in one of the steps in (`after`, `last`].
   bool begins_stage(std::int64_t after, std::int64_t last) const;
   bool has_uneven_ranks() const;
-  /// Whether the learning rates of `next`, which follows `last`, go back to one of the run's first
-  /// two settings, as those of a scheduler that has begun anew after step `resumed` would, and
-  /// unlike any earlier step's.
-  bool restarts_schedule(std::int64_t resumed, const Fingerprint& last,
-                         const Fingerprint& next) const;
+  /// Returns the last run of a step, or null.
+  const Fingerprint* find_step(std::int64_t step) const;
   /// Returns another step that has had the inputs of `print`.
   std::optional<std::int64_t> step_with_data_of(const Fingerprint& print) const;
+  std::string describe_other_data(const Fingerprint& print) const;  ///< with the remedy
   /// Whether `print` has other data than the last run of its step. A step that has never run has
   /// other data if it repeats an earlier step's, and no earlier epoch has begun so.
   bool has_other_data(const Fingerprint& print, bool is_first_of_attempt) const;
+
+  static constexpr auto other_random_numbers =
+      "other random numbers than before, as for dropout. Restore each rank's RNG state";
 
   struct Difference {
     std::string text;         ///< with the remedy

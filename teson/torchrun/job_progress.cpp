@@ -68,6 +68,12 @@ void JobProgress::record_notes(bool is_durable) {
   record(as_json(history.notes), is_durable);
 }
 
+// A group of torchft is healed by its peers, and never goes back.
+void JobProgress::set_unfinished_step(std::int64_t step) {
+  if (!settings.uses_torchft && std::exchange(history.notes.unfinished_step, step) != step)
+    record_notes(/*is_durable=*/false);
+}
+
 void JobProgress::begin_new_run(const RunContext& run, const std::string& label,
                                 std::int64_t began_ns) {
   auto reopened = journal.switch_run(run.paths.dir / "earlier" / label).and_then([&] {
@@ -80,7 +86,7 @@ void JobProgress::begin_new_run(const RunContext& run, const std::string& label,
                     "the records of two runs are mixed: " + reopened.error().message);
   }
   repetition.reset();
-  history = {.notes = {.began_ns = began_ns, .earlier_run = label}};
+  history = {.notes = {.began_ns = began_ns, .earlier_run = label, .seed = history.notes.seed}};
   record_notes(/*is_durable=*/true);
 }
 

@@ -27,6 +27,7 @@ struct JobProgress {
   /// when this returns, unless the storage has stalled for some seconds.
   void record(const nlohmann::ordered_json& line, bool is_durable);
   void record_notes(bool is_durable);
+  void set_unfinished_step(std::int64_t step);
   /// Starts a new run when the repeated command turns out to be another experiment. Moves the
   /// records aside, and forgets the history. `label` and `began_ns` are those of the current
   /// attempt, whose files belong to the new run.

@@ -15,8 +15,10 @@ std::string started_over(const Save& save) {
 }
 
 Landing only_near(std::int64_t step) {
-  return {Landing::Kind::doubtful, step,
-          "the weights are only near that step's, as a moving average would be"};
+  return {.kind = Landing::Kind::doubtful,
+          .step = step,
+          .text = "the weights are only near that step's, as a moving average would be",
+          .is_unsound = true};
 }
 
 std::optional<Comparison> compare_at(const History& history, const Samples& samples,

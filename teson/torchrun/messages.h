@@ -46,6 +46,7 @@ enum class RankReport : std::uint8_t {
   step,         ///< read by Fingerprint::read
   committed,    ///< read by GroupAudit
   sample,       ///< read by Sample::read
+  continued,    ///< what a restart has found at its first call of the model
   write,        ///< read by Write::read: the rank is about to change files
   written,      ///< a known writer is done, or a path is known to hold the weights
   moved,        ///< the rank renames or deletes a path
@@ -82,6 +83,7 @@ enum class Order : std::uint8_t {
   settle,     ///< put back or discard kept files, and remove snapshots
   verdict,    ///< the result of the resume check
   may_write,  ///< answers a `write` that waits
+  saving,     ///< some rank saves, so all ranks store their random generators of that step
   poll,
   hold,     ///< name the next step boundary, and wait there
   save_at,  ///< go on, and make a checkpoint or a snapshot at that boundary

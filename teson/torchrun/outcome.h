@@ -18,7 +18,6 @@ struct EndedAttempt {
   std::int64_t last_step = 0;
   std::int64_t furthest_step = 0;  ///< the highest step reached in this session
   std::int64_t saved_step = 0;     ///< the highest step that the script has saved
-  bool has_passed_save = false;    ///< It has made a step after a save of its own.
   /// It has ended after a framework's training loop had returned. Since that loop returns in a
   /// restart too, what follows the loop is run again.
   bool is_past_stage = false;

@@ -22,7 +22,6 @@ const RankFailure in_validation{0, Ending::exception, "KeyError: 'accuracy'",
                                 "  File \"train.py\", line 9\nKeyError"};
 const RankFailure in_upload{0, Ending::exception, "KeyError: 'token'",
                             "  File \"train.py\", line 30\nKeyError"};
-const RankFailure short_of_memory{0, Ending::out_of_memory, "OutOfMemoryError", "Traceback"};
 const RankFailure on_gpu{0, Ending::gpu_error, "AcceleratorError: device-side assert", "Traceback"};
 const RankFailure by_exit{
     .kind = Ending::exit_code, .cause = "exit code 1", .is_scripts_status = true};
@@ -38,8 +37,7 @@ EndedAttempt steps(std::int64_t first, std::int64_t last, std::optional<RankFail
           .first_step = first,
           .last_step = last,
           .furthest_step = last,
-          .saved_step = last / 10 * 10,
-          .has_passed_save = first / 10 < (last - 1) / 10};
+          .saved_step = last / 10 * 10};
 }
 
 struct OutcomeRow {
@@ -100,7 +98,7 @@ TEST(Outcome, follows_the_table_of_the_manual) {
     rows.push_back(
         {read_example(example), enum_value<Outcome::Kind>(take_until(row, ' ')).value()});
   }
-  EXPECT_GT(rows.size(), 10U);
+  EXPECT_GT(rows.size(), 8U);
   expect_outcomes(rows);
 }
 
@@ -108,17 +106,6 @@ TEST(Outcome, a_crash_after_the_scripts_end_has_skipped_nothing) {
   RankFailure at_exit = by_crash;
   at_exit.has_script_ended = true;
   expect_outcomes({{{steps(0, 30, at_exit), steps(30, 30)}, Outcome::Kind::completed}});
-}
-
-TEST(Outcome, an_abort_after_the_last_save_is_the_scripts_only_if_it_recurs) {
-  const RankFailure behind_shell{0, Ending::abort, "exit code 134"};
-  for (const RankFailure& abort : {by_abort, behind_shell}) {
-    expect_outcomes({
-        {{steps(0, 30, abort), steps(30, 30)}, Outcome::Kind::completed},
-        {{steps(0, 20, abort), steps(20, 30, abort), steps(30, 30)}, Outcome::Kind::failed},
-        {{steps(0, 30, abort), steps(30, 30, abort), steps(30, 30, abort)}, Outcome::Kind::failed},
-    });
-  }
 }
 
 TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not_fail) {
@@ -142,54 +129,6 @@ TEST(Outcome, a_restart_without_a_step_completes_only_what_was_saved_and_did_not
   EXPECT_EQ(decide_outcome(after_the_loop, 1).kind, Kind::completed);
   const std::vector after_a_lost_host{steps(0, 14), steps(10, 10)};
   EXPECT_EQ(decide_outcome(after_a_lost_host, 0).kind, Kind::failed);
-}
-
-TEST(Outcome, a_failure_that_restarts_skip_ends_the_run_when_it_repeats) {
-  using Kind = Outcome::Kind;
-  const char* const skips = "each restart skips";
-  expect_outcomes({
-      {{steps(0, 10, in_validation), steps(10, 40)}, Kind::completed},
-      {{steps(0, 10, in_validation), steps(10, 20, in_validation)}, Kind::failed, skips},
-      {{steps(0, 10, by_exit), steps(10, 20, by_exit)}, Kind::failed, skips},
-      {{steps(0, 10, in_validation), steps(10, 14, by_kill), steps(10, 20, in_validation)},
-       Kind::failed,
-       skips},
-      {{steps(0, 10, in_validation), steps(10, 20, in_upload)}, Kind::restarts},
-      {{steps(0, 10, by_kill), steps(10, 20, by_kill)}, Kind::restarts},
-      {{steps(0, 14, in_validation), steps(10, 24, in_validation)}, Kind::restarts},
-      {{steps(0, 10, in_upload), steps(10, 900, in_upload)}, Kind::restarts},
-      {{steps(0, 50, in_upload), steps(50, 100, in_upload), steps(100, 150, in_upload)},
-       Kind::failed,
-       skips},
-      {{steps(0, 10, short_of_memory), steps(10, 20, short_of_memory)}, Kind::failed, skips},
-      // The first save was torn, so the restart has repeated what failed.
-      {{steps(0, 20, in_upload), steps(10, 20, in_upload)}, Kind::restarts},
-  });
-}
-
-TEST(Outcome, a_crash_or_a_kill_behind_saves_is_the_scripts_if_it_recurs) {
-  using Kind = Outcome::Kind;
-  expect_outcomes({
-      {{steps(0, 10, by_kill), steps(10, 20, by_kill), steps(20, 30, by_kill)},
-       Kind::failed,
-       "each restart skips"},
-      {{steps(0, 20, as_victim), steps(20, 24, by_kill), steps(20, 40, as_victim),
-        steps(40, 60, as_victim)},
-       Kind::failed,
-       "each restart skips"},
-      {{steps(0, 10, by_kill), steps(10, 50, by_kill), steps(50, 70, by_kill)}, Kind::restarts},
-      {{steps(0, 14, by_kill), steps(10, 24, by_kill), steps(20, 34, by_kill)}, Kind::restarts},
-      {{steps(0, 10, of_launcher), steps(10, 20, of_launcher), steps(20, 30, of_launcher),
-        steps(30, 30)},
-       Kind::completed},
-      {{steps(0, 20, by_crash), steps(20, 30, by_crash), steps(30, 30)}, Kind::failed, "SIGSEGV"},
-      {{steps(0, 10, by_kill), steps(10, 30, by_kill), steps(30, 30)}, Kind::completed},
-      // The kill has hidden that the validation still fails.
-      {{steps(0, 20, in_validation), steps(20, 30, by_kill), steps(30, 30)},
-       Kind::failed,
-       "after step 20 with KeyError"},
-      {{steps(0, 10, in_validation), steps(10, 30, by_kill), steps(30, 30)}, Kind::completed},
-  });
 }
 
 TEST(Outcome, failures_without_a_new_step_end_the_run) {

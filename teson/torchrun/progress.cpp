@@ -47,6 +47,10 @@ void Progress::on_report(int rank, RankReport kind, JsonFields& message) {
       history_.add(step_of(message), std::move(sample));
   } else if (kind == RankReport::sample) {
     if (Sample sample = Sample::read(message); message.check()) on_sample(count, std::move(sample));
+  } else if (kind == RankReport::continued) {
+    is_redrawn_ |= message.flag("is_redrawn");
+    has_lost_schedule_ |= message.flag("has_lost_schedule");
+    lost_module_ = std::max(lost_module_, message.text("lost_module"));
   } else if (kind == RankReport::written) {
     saves_.on_written(count, message.flag("ends"), message.optional_text("name"));
   } else if (kind == RankReport::moved) {
@@ -157,8 +161,6 @@ void Progress::accept(const Landing& landing) {
   std::erase_if(held_, [this](const Step& step) { return step.count <= check_.steps_before(); });
   base_ = landing.step - check_.steps_before();
   repeated_ = landing.repeated;
-  for (const Fingerprint& print : history_.steps)
-    if (print.step == landing.step) at_loaded_rates_ = print;
   const bool is_new_run = history_.steps.empty();
   // A group that joins its peers holds them up until its verdict, so the peers are not ahead.
   if (!is_new_run && (!has_peers() || landing.step + 1 < history_.steps.back().step))
@@ -198,10 +200,16 @@ void Progress::commit(Step step) {
                                        "and perhaps the global batch",
                                        world_size_));
   }
-  if (job_.own_error && must_be_sound_) check_cure(print);
+  if (!lost_module_.empty() && differences_.insert("modules").second)
+    on_difference(fmt::format("a module of the class {} is not as it was at step {}. Save and load "
+                              "every module, with its buffers and frozen weights",
+                              lost_module_, print.step - 1),
+                  /*is_unsound=*/true);
+  check_data(print);
   if (!repeated_.empty()) compare(print);
-  if (at_loaded_rates_) follow_schedule(step);
+  if (has_lost_schedule_) follow_schedule(step);
   if (!fault_.empty()) return;
+  if (print.step > history_.notes.unfinished_step) job_.set_unfinished_step(0);
   if (restarts_job || print.step > steps.back().step)
     job_.record(as_json(history_.steps.emplace_back(print)), /*is_durable=*/false);
   report(step, restarts_job ? step.began() : step.ended);
@@ -266,12 +274,30 @@ void Progress::compare(const Fingerprint& again) {
   const int passes = repeated_.front().passes;
   if (again.step == first_->step && passes > 0 && again.passes != passes)
     return repeated_.pop_front();
-  for (const auto& [subject, difference] : history_.compare(repeated_.front(), again)) {
+  auto found = history_.compare(repeated_.front(), again);
+  repeated_.pop_front();
+  // A batch that was fetched ahead has other random draws, but the later ones match again.
+  if (is_redrawn_ && (found.erase("loss") > 0 || found.contains("data")))
+    found["random numbers"] = {History::other_random_numbers};
+  const bool is_last =
+      repeated_.empty() || std::ranges::count(history_.saves, again.step, &Save::step) > 0;
+  if (const auto data = found.extract("data"); !data) {
+    other_data_.clear();
+  } else if (other_data_.empty()) {
+    const std::string text = fmt::format("step {} has {}", again.step, data.mapped().text);
+    if (data.mapped().is_unsound || again.step == first_->step) {
+      other_data_ = text;
+    } else if (differences_.insert("data").second) {
+      on_difference(text, /*is_unsound=*/false);
+    }
+  }
+  if (!other_data_.empty() && (is_last || !is_redrawn_) && differences_.insert("data").second)
+    on_difference(other_data_, /*is_unsound=*/true);
+  for (const auto& [subject, difference] : found) {
     if (differences_.insert(subject).second || (difference.is_unsound && must_be_sound_))
       on_difference(fmt::format("step {} has {}", again.step, difference.text),
                     difference.is_unsound);
   }
-  repeated_.pop_front();
   if (!repeated_.empty() || !fault_.empty()) return;
   if (again.inputs == 0) {
     run_.journal.warning(
@@ -285,32 +311,39 @@ void Progress::compare(const Fingerprint& again) {
   }
 }
 
-// A forgotten scheduler may show only after the repeated steps: few steps follow a requested save,
-// and many schedulers step once an epoch.
+// A scheduler that has begun anew does no harm until it changes the rates, which many do only once
+// an epoch. If a repeated step shows the same change, the script makes up for the lost count.
 void Progress::follow_schedule(const Step& step) {
-  const Fingerprint last = *std::exchange(at_loaded_rates_, std::nullopt);
-  const bool has_changed = step.print.rates != last.rates;
-  if (has_changed && history_.restarts_schedule(first_step(), last, step.print)) {
-    if (!differences_.insert("learning rate").second) return;
-    on_difference(
-        fmt::format("in step {}, the learning rate jumps back to {:.4g}, as at the start of the "
-                    "run. Unless the schedule restarts there, restore the scheduler's state",
-                    step.print.step, step.rate),
-        /*is_unsound=*/true);
-  } else if (!has_changed || step.print.step == first_->step) {
-    at_loaded_rates_ = step.print;  // The first step's rates come from the optimizer's state.
-  }
+  if (step.print.rates == first_->rates) return;
+  has_lost_schedule_ = false;
+  const Fingerprint* const original = history_.find_step(step.print.step);
+  if ((original == nullptr || original->rates != step.print.rates) &&
+      differences_.insert("learning rate").second)
+    on_difference(fmt::format("in step {}, a scheduler that has lost its count sets the learning "
+                              "rate to {:.4g}. Restore the scheduler's state",
+                              step.print.step, step.rate),
+                  /*is_unsound=*/true);
 }
 
-// A script that fails on a batch would get past its error by reading other batches.
-void Progress::check_cure(const Fingerprint& print) {
-  const JobProgress::OwnError& error = *job_.own_error;
-  if (print.step > error.step + 1) return job_.own_error.reset();
-  if (!history_.has_other_data(print, /*is_first_of_attempt=*/print.step == first_->step)) return;
+// A script that fails on a batch would get past its error by reading other batches. And without a
+// repeated step, the data of an earlier step is the only sign of a lost position.
+void Progress::check_data(const Fingerprint& print) {
+  auto& error = job_.own_error;
+  if (error && print.step > error->step + 1) error.reset();
+  const bool is_first = print.step == first_->step;
+  const bool goes_on = is_first && !history_.steps.empty() && !job_.settings.uses_torchft &&
+                       print.before == history_.steps.back().after &&
+                       history_.find_step(print.step) == nullptr;
+  if (!must_be_sound_ || !(error || goes_on) || !history_.has_other_data(print, is_first)) return;
   differences_.insert("data");
+  if (!error) {
+    return on_difference(
+        fmt::format("step {} has {}", print.step, history_.describe_other_data(print)),
+        /*is_unsound=*/true);
+  }
   fault_ = fmt::format(
       "{}; the restart has other data in step {}, so it would hide that error instead of curing it",
-      error.text, print.step);
+      error->text, print.step);
 }
 
 void Progress::on_difference(const std::string& text, bool is_unsound) {

@@ -23,7 +23,7 @@ class Progress {
 
   void set_world_size(int world_size) { world_size_ = world_size; }
   int world_size() const { return world_size_; }
-  /// Handles the reports joined, step, sample, written, moved and saved, and ignores other kinds.
+  /// Handles the reports joined, step, sample, continued, written, moved and saved.
   void on_report(int rank, RankReport kind, JsonFields& message);
   void on_write(Write write);
   /// Records an input's digest, but not before the attempt's first step: until then, the run's
@@ -93,7 +93,7 @@ class Progress {
   void announce(const Landing& landing, const Step& first);
   void compare(const Fingerprint& again);
   void follow_schedule(const Step& step);
-  void check_cure(const Fingerprint& print);
+  void check_data(const Fingerprint& print);
   void on_difference(const std::string& text, bool is_unsound);
 
   const RunContext& run_;
@@ -119,8 +119,11 @@ class Progress {
   std::deque<Fingerprint> repeated_;
   std::set<std::string> differences_;
   std::string fault_;
-  /// The latest step, from a resume until the learning rates first change.
-  std::optional<Fingerprint> at_loaded_rates_;
+  // What the ranks have found at their first call of the model (restart/continuation.py):
+  bool is_redrawn_ = false;  ///< some numbers that were drawn before that call may have differed
+  std::string lost_module_;  ///< the class of a module that is not as at the checkpoint
+  bool has_lost_schedule_ = false;  ///< a scheduler has counted less than at the checkpoint
+  std::string other_data_;          ///< the first difference that other draws may still explain
 };
 
 }  // namespace teson::cluster::torchrun

@@ -12,6 +12,9 @@ void Resumption::begin_attempt(std::string label) {
   const bool may_have_saved =
       history_.newest_complete_save() == nullptr && choice_.paths.empty() && progress_->count() > 0;
   if (may_have_saved || !job_.saved.empty()) fallback_.on_new_checkpoint();
+  // A later session goes back only once the script has loaded that checkpoint, since the user may
+  // have changed the files.
+  if (!label_.empty() && history_.notes.unfinished_step > 0) fallback_.undo_last_save();
   fallback_.begin_attempt();
   progress_.emplace(run_, job_, replica_, fallback_.has_given_way());
   label_ = std::move(label);
@@ -33,10 +36,17 @@ nlohmann::ordered_json Resumption::on_surveyed(JsonFields& message) {
       choice_ = {};
     }
   }
+  // Without steps to continue, a script that goes on with its work must not repeat its numbers.
+  Notes& notes = job_.history.notes;
+  if (history_.steps.empty() || notes.seed == 0 ||
+      (job_.repetition && job_.repetition->was_completed)) {
+    notes.seed = began_ns_;
+    job_.record_notes(/*is_durable=*/false);
+  }
   progress_->set_world_size(nodes_.processes());
   if (progress_->awaits_verdict()) fallback_.on_unchecked_attempt(label_);
   const auto past = fallback_.past();
-  if (history_.steps.empty() && std::exchange(job_.history.notes.is_completed, false) == true) {
+  if (history_.steps.empty() && std::exchange(notes.is_completed, false) == true) {
     job_.record_notes(/*is_durable=*/true);
     if (!choice_.words.empty()) announce_same_run(", since --resume is given and no step was seen");
   }
@@ -102,10 +112,23 @@ Sequel Resumption::check(const Save* save, bool is_strict) {
     return {.restart = "it goes back to an earlier state"};
   if (is_wrong && job_.settings.resume_check == Settings::ResumeCheckMode::stop)
     return {.run_end = {{.reason = refusal_of(landing)}}};
+  if (Sequel sequel = repeat_code_after_save(landing.step); sequel.is_set()) return sequel;
   accept(landing);
   if (is_strict && (landing.kind != Landing::Kind::checked || landing.is_rounded))
     return {.run_end = {{.reason = "check failed: " + landing.text}}};
   return {};
+}
+
+Sequel Resumption::repeat_code_after_save(std::int64_t resumed_step) {
+  const std::int64_t step = history_.notes.unfinished_step;
+  if (step == 0 || resumed_step != step || history_.steps.empty() || !progress_->must_be_sound())
+    return {};
+  if (fallback_.undo_last_save()) return {.restart = "it goes back to an earlier state"};
+  return {.run_end = {{.reason = fmt::format(
+                           "the restart would skip the code after the save of step {}, such as a "
+                           "validation, and the checkpoint before it could not be brought back. To "
+                           "go on without that code, give --resume-check=warn",
+                           step)}}};
 }
 
 Sequel Resumption::check_steps() {
@@ -147,6 +170,8 @@ Sequel Resumption::on_end_without_steps(bool has_failed) {
     return {.restart =
                 "--resume gave the script a finished checkpoint, which may be another run's"};
   if (has_failed) return {};
+  if (Sequel sequel = repeat_code_after_save(history_.notes.unfinished_step); sequel.is_set())
+    return sequel;
   fallback_.on_accepted(/*keeps_files=*/false);
   if (history_.steps.empty()) return {};
   // Tesón has handed the final checkpoint to a framework, which would otherwise have trained.

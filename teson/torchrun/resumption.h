@@ -67,6 +67,7 @@ class Resumption {
   Snapshots& snapshots() { return snapshots_; }
 
  private:
+  Sequel repeat_code_after_save(std::int64_t resumed_step);
   void accept(const Landing& landing);
   void begin_new_run(const std::string& reason);
   void announce_same_run(const std::string& more);

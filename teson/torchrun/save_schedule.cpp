@@ -11,6 +11,12 @@ void SaveSchedule::on_report(RankReport kind, JsonFields& message) {
   requests_.on_report(nodes_, progress().world_size(), kind, message);
 }
 
+void SaveSchedule::announce(const Save& save) {
+  if (save.content == Save::Content::state && !save.paths.empty() &&
+      std::exchange(announced_step_, save.step) != save.step)
+    nodes_.tell_all(Order::saving, {{"step", save.step}});
+}
+
 // A script that uses teson.should_save() may also export only its weights, so for such a script the
 // number is the step of its newest full checkpoint.
 std::size_t SaveSchedule::saves() const {

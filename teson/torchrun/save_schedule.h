@@ -20,6 +20,8 @@ class SaveSchedule {
 
   /// To be called with every report of a rank.
   void on_report(RankReport kind, JsonFields& message);
+  /// Tells all ranks of a checkpoint that one of them begins to write.
+  void announce(const Save& save);
   bool can_save() const { return requests_.are_possible(progress().world_size()); }
   /// Whether only the script's own calls of teson.should_save() can answer a request.
   bool is_for_script() const { return requests_.are_for_script(); }
@@ -51,6 +53,7 @@ class SaveSchedule {
   Resumption& resumption_;
   SaveRequests requests_;
   std::optional<Leaving> leaving_;
+  std::int64_t announced_step_ = 0;
 };
 
 }  // namespace teson::cluster::torchrun

@@ -48,6 +48,8 @@ void OpenSaves::on_write(std::int64_t count, const Write& write) {
   save.content = std::max(save.content, write.save.content);
   for (const std::string& path : write.save.paths)
     is_news |= save.paths.size() < paths_per_save_max && save.paths.insert(path).second;
+  if (save.content == Save::Content::state && !write.is_final && !job_.saved.contains(save.step))
+    job_.set_unfinished_step(save.step);
   if (is_news) record(open, /*is_durable=*/true);
 }
 
@@ -138,6 +140,7 @@ void OpenSaves::on_complete(std::int64_t count, std::int64_t steps, const Open& 
   job_.save_write_seconds = to_seconds(now() - open.began);
   job_.save_stall_seconds = std::max(0.0, job_.save_write_seconds - trained);
   save.is_complete = true;
+  if (save.step == job_.history.notes.unfinished_step) job_.set_unfinished_step(0);
   record(open, /*is_durable=*/true);
   job_.saved.insert(save.step);
   job_.reports.saved({.step = save.step,

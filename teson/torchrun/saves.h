@@ -26,6 +26,8 @@ struct Write {
   /// The rank only asks for the verdict, before it appends to a file as an earlier attempt did.
   bool appends = false;
   bool waits = false;  ///< the rank waits for the order `may_write`
+  /// No code after this write has to be repeated, as when a handler of a signal saves.
+  bool is_final = false;
 
   static Write read(JsonFields& fields);
 };

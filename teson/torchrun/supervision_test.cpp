@@ -101,26 +101,6 @@ TEST(Torchrun, a_checkpoint_of_another_size_is_accepted_at_an_earlier_size) {
         Landing::Kind::unchecked);
 }
 
-TEST(Torchrun, a_schedule_restarts_if_it_goes_back_to_its_first_rates) {
-  const History history{.steps = {{.step = 1, .rates = 10},
-                                  {.step = 2, .rates = 20},
-                                  {.step = 3, .rates = 30},
-                                  {.step = 4, .rates = 10},
-                                  {.step = 5, .rates = 40}}};
-  const auto restarts = [&](std::int64_t step, std::uint64_t rates, State before = {}) {
-    return history.restarts_schedule(step - 1, history.steps[step - 2],
-                                     {.step = step, .before = before, .rates = rates});
-  };
-  EXPECT_TRUE(restarts(6, 10));
-  EXPECT_TRUE(restarts(6, 20));
-  EXPECT_FALSE(restarts(6, 30));          // a decay
-  EXPECT_FALSE(restarts(2, 20));          // still the warm-up
-  EXPECT_FALSE(restarts(4, 10));          // as without a resume
-  EXPECT_FALSE(restarts(6, 10, {0, 7}));  // another optimizer
-  // Long after the resume, a decay may pass the rate of the warm-up.
-  EXPECT_FALSE(history.restarts_schedule(2, history.steps[4], {.step = 6, .rates = 10}));
-}
-
 TEST(Torchrun, other_data_is_told_from_an_epoch_that_begins_again) {
   History history{.steps = {{.step = 1, .inputs = 1}, {.step = 2, .inputs = 2}}};
   EXPECT_FALSE(history.has_other_data({.step = 2, .inputs = 2}, true));

@@ -40,7 +40,8 @@ bool Teardown::is_exit_overdue(Instant now) const {
 }
 
 RankFailure Teardown::first_failure(const Stalls& stalls) const {
-  return first_cause(failures_, stalls.lasting_suspects(), first_returned_);
+  return first_cause(failures_, stalls.lasting_suspects(),
+                     returned_.empty() ? std::nullopt : std::optional(returned_.front()));
 }
 
 // Whatever its message, an error that ends a long wait within a step may be a timeout.

@@ -18,7 +18,7 @@ class Teardown {
   /// `may_be_slow`: Tesón has chosen the limit, and a longer one might have been enough.
   void on_hang(RankFailure failure, bool may_be_slow);
   /// The rank's script has ended by itself, while the attempt was still running.
-  void on_returned(int rank) { first_returned_ = first_returned_.value_or(rank); }
+  void on_returned(int rank) { returned_.push_back(rank); }
   /// `survives`: the process has outlived SIGKILL.
   void on_exited(int node, bool is_clean, bool survives, Instant now);
   // These two return how many nodes have come so far.
@@ -35,6 +35,7 @@ class Teardown {
   bool has_raised() const { return has_failed() && !failures_.front().traceback.empty(); }
   /// Whether the rank that has failed first should have exited by now.
   bool is_exit_overdue(Instant now) const;
+  bool have_all_returned(int world_size) const { return std::ssize(returned_) >= world_size; }
   bool has_clean_exits() const { return has_clean_exits_; }
   bool may_be_slow() const { return may_be_slow_; }
   const std::set<int>& nodes_with_survivors() const { return nodes_with_survivors_; }
@@ -48,7 +49,7 @@ class Teardown {
   std::vector<RankFailure> failures_;  ///< in the order of arrival
   Instant failed_at_{};
   Instant last_exit_at_{};
-  std::optional<int> first_returned_;
+  std::vector<int> returned_;
   std::set<int> idle_nodes_;
   std::set<int> nodes_with_survivors_;
   int nodes_ended_ = 0;

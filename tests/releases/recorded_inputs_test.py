@@ -63,5 +63,6 @@ def test_the_same_command_resumes_from_the_requested_save(case):
 
 def test_an_edit_of_a_recorded_input_is_named(case):
     (case.folder / "job.json").write_text('{"shift": 3}')
-    said = teson(case, *ON_REQUEST).stderr
+    said = teson(case, *ON_REQUEST, status=1).stderr
+    assert "step 6 has other inputs" in said, said
     assert "job.json" in said and "exact.py" not in said and "resumed from step 5 " in said, said

@@ -62,8 +62,8 @@ def test_other_data_does_not_cure_the_scripts_own_error(case):
 )
 def test_weights_that_were_swapped_in_for_the_save_are_no_match(case, kill):
     run = start(case, CARELESS, "saves_an_average", KILL=kill)
-    expect(run, 0, "from step 20 (the weights are only near")
-    assert [step_in(each) for each in run.folder.glob("kept/**/last.pt")] == [20]
+    expect(run, 1, "wrong resume: the weights are only near")
+    assert step_in(case.folder / "out/last.pt") == 20
 
 
 @pytest.mark.slow

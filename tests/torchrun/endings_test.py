@@ -17,8 +17,8 @@ def run_with(case, habit, *options):
 @pytest.mark.parametrize(
     ("habit", "said", "saved_step"),
     [
-        pytest.param("always_raises", "'accuracy'; the script has failed here", 20, marks=SLOW),
-        pytest.param("always_exits", "exit code 1; the script has failed here", 20, marks=SOAK),
+        pytest.param("always_raises", "'accuracy'; 3 attempts failed", 10, marks=SLOW),
+        pytest.param("always_exits", "exit code 1; 3 attempts failed", 10, marks=SOAK),
         pytest.param("skips_existing", "without saving it", 10, marks=SOAK),
     ],
 )
@@ -40,19 +40,19 @@ def test_a_job_that_has_not_done_its_work_fails_and_keeps_its_checkpoint(
         pytest.param("raises_at_the_end", "KeyError", marks=SOAK),
     ],
 )
-def test_a_restart_without_work_left_does_not_hide_an_exception(case, habit, error):
-    expect(run_with(case, habit), 1, f"failed after step 40 with {error}")
+def test_a_restart_does_not_hide_an_exception_after_the_last_save(case, habit, error):
+    expect(run_with(case, habit), 1, error, "resumed from step 30", "3 attempts failed")
 
 
 @pytest.mark.slow
 def test_a_single_exception_after_a_save_is_survived(case):
-    run = expect(run_with(case, "raises_once"), 0, f"from step 10 ({MATCHES}")
+    run = expect(run_with(case, "raises_once"), 0, "resumed from step 0")
     assert run.summary()["steps"] == 40
 
 
 @pytest.mark.slow
 def test_a_kill_just_after_the_last_checkpoint_is_in_place_is_survived(case):
-    run = expect(run_with(case, "dies_in_the_last_save"), 0, "ended without a further step")
+    run = expect(run_with(case, "dies_in_the_last_save"), 0, f"from step 30 ({MATCHES}")
     assert run.summary()["steps"] == 40 and run.summary()["failures_total"] == 1
 
 

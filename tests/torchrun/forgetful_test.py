@@ -23,18 +23,18 @@ def test_a_warm_up_that_begins_again_after_a_requested_save_is_stopped(case):
     expect(run, 1, "stopped")
     run = expect(run_with(case, "warms_up"), 1, MATCHES, "wrong resume")
     # The second step of the warm-up has a twentieth of the full rate.
-    assert "jumps back to 0.0005," in run.text() or "another learning rate" in run.text()
+    assert "the learning rate to 0.0005." in run.text() or "another learning rate" in run.text()
 
 
 def test_a_decay_that_begins_again_is_stopped(case):
     run = run_with(case, "decays_by_epoch", KILL=31)
-    expect(run, 1, "from step 30", "in step 32, the learning rate jumps back to 0.01,")
+    expect(run, 1, "from step 30", "in step 32, a scheduler that has lost its count")
 
 
 @pytest.mark.parametrize("habit", ["warms_up", "decays_by_epoch"])
 def test_a_right_resume_gets_no_warning_and_keeps_no_files(case, habit):
     run = expect(run_with(case, habit, KILL=31, RESTORES=1), 0, f"from step 30 ({MATCHES}")
-    assert "jumps back" not in run.text() and "has not loaded" not in run.text()
+    assert "lost its count" not in run.text() and "has not loaded" not in run.text()
     assert not list(run.folder.glob("kept/**/last.*"))
 
 
@@ -56,6 +56,10 @@ def test_the_best_model_is_kept_if_a_restart_overwrites_it(case, habit, kill, wi
     (kept,) = (each for each in run.folder.glob("kept/**/*") if each.is_file())
     assert kept.name == "best.pt" and torch.load(kept)[0] == 20
     assert torch.load(case.folder / "out/best.pt")[0] > 20
+
+
+def test_a_first_save_of_two_files_is_taken_back_whole(case):
+    expect(run_with(case, "warms_up", KILL=10, RESTORES=1), 0, "resumed from step 0")
 
 
 def test_a_changed_package_begins_a_new_run(case):

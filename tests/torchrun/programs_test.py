@@ -22,8 +22,9 @@ RESUMES = {
 @pytest.mark.parametrize("name", RESUMES)
 def test_resumes(case, name):
     words = [*TWO, f"--resume={RESUMES[name]}", PROGRAMS / f"with_{name}.py"]
+    if name == "ultralytics":  # It loads the moving average of its weights.
+        words.insert(0, "--resume-check=warn")
     run = expect(start(case, *words, STRATEGY="ddp", **install(name)), 0)
-    # It loads the moving average of its weights.
     verdict = "the weights are only near" if name == "ultralytics" else f"{MATCHES};"
     assert f"resumed from step 10 ({verdict}" in run.text(), run.text()[-6000:]
     assert run.summary()["steps"] == 25 and "not checked in full" not in run.text()

@@ -13,10 +13,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.forks("torch")]
 WAYS = SCRIPTS / "ways.py"
 
 
-def test_check_passes_a_right_resume_and_fails_other_random_numbers(case):
-    expect(start(case, "--check", DDP, "out"), 0, "match up to step 8", "check passed")
-    run = start(case, "--check", DDP, "other", "no_random", name="wrong")
-    expect(run, 1, "check failed: the resume changes the random numbers")
+def test_check_passes_a_right_resume_and_fails_a_rounded_one(case):
+    run = start(case, "--check", DDP, "out", "no_random")
+    expect(run, 0, "match up to step 8", "check passed")
+    run = start(case, "--check", DDP, "other", "half", name="wrong")
+    expect(run, 1, "check failed: the state is that step's, but rounded")
 
 
 def test_a_forgotten_scheduler_stops_the_job(case):

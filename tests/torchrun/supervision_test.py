@@ -209,9 +209,9 @@ def test_mistakes_of_resuming_are_named(case):
         ("rank_0_optimizer", 1, "optimizer state on every rank"),
         ("rank_0_net", 1, "another rank did not"),
         ("half", 0, "rounded to 16 bits"),
-        ("no_buffer", 1, "wrong resume: step 11 has a loss of"),
+        ("no_buffer", 1, "wrong resume: a module of the class Sequential"),
         ("no_position", 1, "wrong resume: step 11 has the data of step 1."),
-        ("no_random", 0, "the resume differs: step 11 has other random numbers"),
+        ("no_random", 0, "random numbers match up to step 13"),
     ]:
         name, ranks = mistakes.split()[0], TWO if "rank" in mistakes else []
         run = start(
@@ -225,20 +225,8 @@ def test_random_kills_raise_no_false_alarm(case):
     kills = amount(sampled=20, whole=100)
     script = [DDP, "out", "further=100", "pause=0.01"]
     faults = [("random:0", "anytime:0")[kill % 2] for kill in range(kills)]
-    done = 0
-    while True:
-        run = start(case, "--nproc-per-node=3", *script, FAULTS=" ".join(faults[done:]))
-        run.wait(1800)
-        assert "differs" not in run.text(), run.text()
-        if run.status == 0:
-            break
-        # The kills aim at saves. By chance, three may strike just after saves at even intervals,
-        # and that ends a session, since it is how a script's own fault looks.
-        expect(run, 1, "each restart skips the code that fails")
-        *earlier, last = (each["step"] for each in run.summary()["failures"])
-        assert last % 5 == 0, run.text()
-        assert any(x % 5 == 0 and x < last and 2 * x - last in earlier for x in earlier), run.text()
-        done = run.summary()["failures_total"]
+    run = start(case, "--nproc-per-node=3", *script, FAULTS=" ".join(faults)).wait(1800)
+    assert "differs" not in run.text(), run.text()
     expect(run, 0, MATCHES)
     assert run.summary()["failures_total"] == kills, run.text()
 

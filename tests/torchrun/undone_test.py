@@ -29,13 +29,14 @@ def stop_when_training_again(case, run):
 
 @pytest.mark.parametrize("options", [[], ["--max-restarts=4"], ["--no-python", PYTHON]])
 def test_a_repeated_exit_code_is_not_blamed_on_the_checkpoint(case, options):
-    for _ in range(2):  # The same command again must not blame it either.
-        run = expect(run_with(case, "exits", *options), 1, "3 attempts failed")
-        assert UNDOING not in run.text() and saved_step(case) == 30, run.text()
+    expect(run_with(case, "exits", *options), 1, "3 attempts failed")
+    assert saved_step(case) == 30
+    run = expect(run_with(case, "exits", *options), 1, "3 attempts failed")
+    assert UNDOING not in run.text() and saved_step(case) == 30, run.text()
 
 
 def test_a_crash_after_the_last_save_is_not_hidden_by_a_restart(case):
-    expect(run_with(case, "crashes"), 1, "failed after step 30 with SIGSEGV")
+    expect(run_with(case, "crashes"), 1, "SIGSEGV; 3 attempts failed")
     assert saved_step(case) == 30
 
 
@@ -45,7 +46,7 @@ def test_a_stop_puts_an_undone_save_back_and_a_later_session_can_undo_it_again(c
         expect(run, 1, UNDOING, "the files of the last save are put back")
         assert saved_step(case) == 30
         (case.folder / "trains_again").unlink()
-    expect(run_with(case, "dies_late"), 0, "has ended without a further step")
+    expect(run_with(case, "dies_late", "--resume-check=warn"), 0, "has ended without a further step")
 
 
 def test_a_stop_right_after_the_decision_to_undo_leaves_the_save_in_place(case):

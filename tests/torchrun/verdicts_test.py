@@ -1,9 +1,6 @@
 """The second half of healthy_test.py: scripts that fail, fork, send signals and use the store.
 
 Tesón's verdict is that of the real torchrun, although a rank is also killed once under Tesón.
-
-A restart skips what has failed just after a save, and one such failure must be survived. So a bug
-next to a save recurs at each later save here, as a broken validation does; see `failures_needed`.
 """
 
 import json
@@ -25,7 +22,7 @@ EVERY = 4
 HABITS = """ends_a_fork ends_a_pool ends_a_program has_a_failing_fork handles_sigterm
 handles_a_signal counts_in_the_store uses_the_store_late""".split()
 OWN_BUGS = "raises exits exits_abruptly needs_a_failing_fork has_a_failing_loader".split()
-# A machine's fault looks like one of these, so they must recur before they count as the script's.
+# A machine's fault looks like one of these.
 ACCIDENTS = "terminates_itself kills_itself crashes aborts misses_a_key".split()
 PLACES = "start loaded step step before_save after_save after_save after_save end exit".split()
 KILLS_OF_SCRIPT = 2
@@ -41,20 +38,11 @@ def points_of(steps):
     return [*points, ("end", 0), ("exit", 0)]
 
 
-def failures_needed(action, last_step):
-    """How often a bug next to a save must strike, until restarts no longer hide it."""
-    has_steps_after_last_save = last_step % EVERY != 0
-    return 1 + (action in ACCIDENTS) + has_steps_after_last_save
-
-
 def draw_event(draw, action, last_step):
     points = points_of(last_step)
     place = draw.choice(PLACES)
     steps = [step for each, step in points if each == place]
-    if action in HABITS or not place.endswith("save"):
-        steps = [draw.choice(steps)]
-    else:
-        steps = steps[-draw.randint(failures_needed(action, last_step), len(steps)) :]
+    steps = [draw.choice(steps)]
     ranks = draw.choice([[0], [1], [0, 1]])
     return {"action": action, "place": place, "steps": steps, "ranks": ranks}
 
@@ -84,9 +72,6 @@ def draw_kill(seed, plan):
     if last["action"] not in HABITS:
         first = points.index((last["place"], last["steps"][0]))
         points = points[:first] or [("start", 0)]
-        is_rare = len(last["steps"]) == failures_needed(last["action"], plan["steps"])
-        if is_rare and last["place"].endswith("save"):  # The restart might skip the bug.
-            points = [each for each in points if each != ("before_save", last["steps"][0])]
     place = draw.choice([each for each in PLACES if each in dict(points)])
     step = draw.choice([step for each, step in points if each == place])
     return f"{place}:{step}:{draw.randrange(2)}"
@@ -138,7 +123,7 @@ def compare(case, seed, number):
     assert ours["status"] == 1 and ours["has_met_bug"]
     # Without barriers, the failure of one rank races with the other's save.
     race = 0 if plan["has_barriers"] else EVERY
-    assert theirs["saved"] - race <= ours["saved"] <= theirs["saved"] + race + 3 * EVERY
+    assert theirs["saved"] - race <= ours["saved"] <= theirs["saved"] + race
 
 
 @pytest.mark.slow

@@ -97,8 +97,8 @@ def test_generated(case, number):
     [
         ("writer=buffer resume=flag", "14:after", 10, "with load=1"),
         ("writer=program layout=numbered resume=number", "14:after", 10, "out/step_05"),
-        ("layout=numbered resume=pattern", "5:after", 5, "but no checkpoint yet"),
-        ("layout=numbered resume=pattern", "10:after", 10, ""),
+        ("layout=numbered resume=pattern", "6:after", 5, "but no checkpoint yet"),
+        ("layout=numbered resume=pattern", "10:after", 5, "interrupted the last save"),
         ("layout=numbered resume=pattern", "14:damaged", 5, "gets the checkpoint before it"),
         ("layout=folders", "10:between_files", 5, "interrupted the last save, of '"),
         ("writer=pickle", "10:torn", 5, "interrupted the last save"),
@@ -118,8 +118,7 @@ def test_a_right_resume_matches(case, words, kill, step, said):
     run = expect(run_ours(case, kill, **way), 0, f"resumed from step {step} ({MATCHES};", said)
     assert run.summary()["steps"] == (33 if "stage" in words else 30)
     assert_torchruns_result(case, **way)
-    if "interrupted" not in said:
-        assert not files_below(run.folder / "kept")
+    assert not files_below(run.folder / "kept")
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
@@ -147,8 +146,10 @@ def test_rounded_weights_are_a_warning(case):
     expect(run_ours(case, "14:after", mistake="rounded"), 0, "step 10 (the state is", "rounds the")
 
 
-def test_a_doubt_keeps_the_checkpoint(case):
-    run = expect(run_ours(case, "14:after", mistake="averaged"), 0, "step 10 (the weights are only")
+def test_an_accepted_doubt_keeps_the_checkpoint(case):
+    expect(run_ours(case, "14:after", mistake="averaged"), 1, "the weights are only near")
+    run = start(case, "--resume-check=warn", *LAUNCHERS["direct"], "mistake=averaged")
+    expect(run, 0, "step 10 (the weights are only")
     assert (case.folder / "killed_14").read_bytes() in files_below(run.folder / "kept")
 
 

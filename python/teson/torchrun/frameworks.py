@@ -36,6 +36,12 @@ def begin_stage(saves: Saves) -> list[str]:
     return [path for save in own for path in save["paths"]]
 
 
+def end_stage(saves: Saves) -> None:
+    """A restart runs the code after the stage again, so the last checkpoint is complete."""
+    saves.link.send(messages.Saved(saves.steps.count))
+    saves.link.send(messages.StageEnded(saves.stage))
+
+
 def choose(link: Link, candidates: list[str]) -> str | None:
     """Returns the first candidate and reports it, or None if the user has given --resume."""
     if not candidates or link.job.options["resume"]:
@@ -87,7 +93,7 @@ def _adapt_lightning(saves: Saves, module: Any) -> None:
         if newest := saves.link.guarded(_choose_for_lightning, saves, self, named):
             call.arguments["ckpt_path"] = newest
         result = plain_fit(*call.args, **call.kwargs)
-        saves.link.send(messages.StageEnded(saves.stage))
+        end_stage(saves)
         return result
 
     @patches.LIGHTNING.wrap(f"{module.__name__}:Trainer.save_checkpoint")

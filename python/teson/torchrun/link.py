@@ -56,6 +56,7 @@ class Link:
         self.find_stuck: Callable[[int], Stuck] = lambda _: Stuck.NO
         self.awaits_data: Callable[[], bool] = lambda: False
         self.on_boundary: Callable[[], object] = lambda: None
+        self.on_save: Callable[[int], None] = lambda _: None
         self.gpu_queue = collectives.GpuQueue(functools.partial(self.warn, Topic.NOT_CHECKED))
         self._node = node
         self._failed_hooks: set[str] = set()
@@ -262,6 +263,8 @@ class Link:
                 self._agreement.notify_all()
         elif isinstance(message, messages.MayWrite):
             self.may_write.release()
+        elif isinstance(message, messages.Saving):
+            self.guarded(self.on_save, message.step)
         elif isinstance(message, messages.Poll):
             with self._in_torch:
                 answer = self.guarded(self._poll, message.is_terminating)

@@ -74,6 +74,7 @@ class Past(TypedDict):
     run_began_ns: int  # Older files belong to another run.
     earlier_run: str  # the label under which the files of a replaced run are kept
     unfinished: list[str]  # labels of the files that interrupted saves have kept
+    seed: int  # of the random generators, until the script sets its own
     verdict: Verdict
     # The user has repeated the command, and it is still open whether that continues the run.
     is_repeated: bool
@@ -320,6 +321,15 @@ class Sample(RankReport):
 
 
 @dataclass
+class Continued(RankReport):
+    """What a restart finds at its first call of the model, as described in progress.h."""
+
+    is_redrawn: bool
+    lost_module: str = ""
+    has_lost_schedule: bool = False
+
+
+@dataclass
 class Write(RankReport):
     """A rank's report of what it has written for a save, as described in saves.h."""
 
@@ -545,6 +555,11 @@ class MayWrite(Order):
 
 
 @dataclass
+class Saving(Order):
+    step: int  # Some rank saves the state of this step.
+
+
+@dataclass
 class Poll(Order):
     is_terminating: bool = False  # The node sets this field, and then needs `awaits_data`.
     is_starting: bool = False  # The attempt has made no step, so the node reports `Resting`.
@@ -591,6 +606,12 @@ class Appended(Local):
     journal: str  # a file in the run folder; see files/appends.py
     line: str
     is_first: bool  # The journal's earlier lines no longer hold.
+
+
+@dataclass
+class Recorded(Local):
+    path: str  # a file in the run folder; see restart/continuation.py
+    text: str
 
 
 @dataclass

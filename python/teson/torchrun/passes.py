@@ -19,6 +19,7 @@ from teson.common.dependency import Original
 from teson.torchrun import deadlock, messages, patches, sampling
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Stuck, Topic
+from teson.torchrun.restart.continuation import Continuation
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -75,10 +76,14 @@ class Passes:
     whether it also needs the calls after the backward pass, as for a script without an optimizer.
     """
 
-    def __init__(self, link: Link, on_model: Callable[[Module], bool]) -> None:
+    def __init__(
+        self, link: Link, on_model: Callable[[Module], bool], continuation: Continuation
+    ) -> None:
         self.seen = Seen()
+        self.has_repeatable_inputs = True
         self._link = link
         self._on_model = on_model
+        self._continuation = continuation
         self._watches_all_calls = False
         self._passes_per_update = 0  # the most backward passes that any step has had
         self._calls_per_update = 0  # the most model calls that any step has had
@@ -244,9 +249,11 @@ class Passes:
         self._watches_all_calls = self._on_model(model)
         self._watch_calls(False)
         if not self.seen.backward_passes:
+            self._link.guarded(self._continuation.on_model)
             self.seen.model_class = type(model)
             self.seen.calls += model.training
-            self.seen.inputs = sampling.sample(tensors, _INPUT_ELEMENTS)
+            if self.has_repeatable_inputs:
+                self.seen.inputs = sampling.sample(tensors, _INPUT_ELEMENTS)
             self.seen.random = self._random_state()
             self.seen.began = time.monotonic()
 

@@ -17,12 +17,22 @@ STEPS = Dependency(
         "torch._C": "_current_graph_task_id _is_tracing _are_functorch_transforms_active",
         "torch.autograd": "backward=",
         "torch.nn:Module": "__call__= load_state_dict=",
-        "torch.optim:Optimizer": "__init__=",
+        "torch.optim:Optimizer": "__init__= load_state_dict=",
+        "torch.utils.data:DataLoader": "__iter__=",
         "torch.amp:GradScaler": "step=",
         "torch.cuda.amp:GradScaler": "step=",
         "torch.cuda:CUDAGraph": "capture_begin= capture_end= replay=",
     },
-    purpose="Counts steps, and samples their inputs, losses and weights.",
+    purpose="Counts steps, samples their inputs, losses and weights, and continues the random "
+    "generators after a restart.",
+)
+CENSUS = STEPS._replace(
+    names={
+        "torch.nn:Module": "__init__= __setstate__= self._non_persistent_buffers_set",
+        "torch.optim.lr_scheduler:LRScheduler": "__init__=",
+        "torch.optim.lr_scheduler:ReduceLROnPlateau": "__init__=",
+    },
+    purpose="Finds all modules and schedulers, to compare them after a restart.",
 )
 SAVES = STEPS._replace(
     names={
@@ -64,10 +74,11 @@ TRAINER = Dependency(
     "4.46 to 5.27",
     {
         "transformers.trainer:Trainer": "train= _run_epoch= get_batch_samples= "
-        "_maybe_log_save_evaluate= _get_output_dir= _save_checkpoint",
+        "_maybe_log_save_evaluate= _get_output_dir= _save_checkpoint _save_rng_state= "
+        "_load_rng_state=",
         "transformers:TrainingArguments": "save_strategy= push_to_hub=",
     },
-    purpose="Resumes a Trainer, saves on request, and takes snapshots.",
+    purpose="Resumes a Trainer, saves on request, takes snapshots, and saves a reference model.",
 )
 _FIT = "fit= save_checkpoint="
 _CONNECTOR = "trainer.connectors.accelerator_connector:_AcceleratorConnector"

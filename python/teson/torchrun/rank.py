@@ -25,6 +25,7 @@ from teson.torchrun.groups.steps import GroupSteps
 from teson.torchrun.hf import trainer as hf_trainer
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.repetition import FileAccesses
+from teson.torchrun.restart import census, generators
 from teson.torchrun.saves import Saves
 from teson.torchrun.sigterm import defer_sigterm_of_loaders
 from teson.torchrun.steps import Steps
@@ -49,6 +50,9 @@ def attach(site_folder: str) -> None:
         patches.PYTHON.replace("sys:excepthook", functools.partial(_report, link))
     if link.rank == 0:
         FileAccesses(link)
+    # Children must not all draw the same numbers, nor a healed group its first ones again.
+    if link.job.is_launched and not link.job.options["replicas"]:
+        AfterImport(generators.seeders(f"{link.job.past['seed']} {link.rank}"))
 
     steps = GroupSteps(link) if link.job.options["replicas"] else Steps(link)
     saves = _saves = Saves(link, steps)
@@ -83,6 +87,7 @@ def _adapt_torch(saves: Saves, torch: ModuleType) -> None:
     if not saves.link.is_detached:
         saves.link.join(Claim.IMPORTS_TORCH)
     saves.link.guarded(saves.steps.install)
+    saves.link.guarded(census.install)
     saves.link.guarded(writers.watch_torch, saves, torch)
     saves.link.guarded(defer_sigterm_of_loaders, saves.link)
     if torch.distributed.is_available():

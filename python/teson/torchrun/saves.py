@@ -226,11 +226,10 @@ class Saves:
             self.protection.before(event, step, has_exported)
         if not is_new or event.change == Change.REMOVE:
             return
-        # Other files that are written at the same time may have nothing to do with the checkpoint.
-        folder, name = os.path.split(event.path)
-        is_sibling = folder == os.path.dirname(save.first_file) and re.search("[0-9]", name)
+        # A file in another folder may have nothing to do with the checkpoint.
+        is_sibling = os.path.dirname(event.path) == os.path.dirname(save.first_file)
         is_folder = event.change == Change.MAKE_FOLDER
-        if is_covered and (is_folder or event.path == save.first_file or is_sibling):
+        if is_covered and (is_folder or is_sibling):
             self.protection.note_created(event.path, save.step)
         else:
             save.opened = event.path

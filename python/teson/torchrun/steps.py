@@ -26,6 +26,7 @@ from teson.torchrun.collectives import issued_collectives
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.messages import Verdict
 from teson.torchrun.passes import Passes, observer
+from teson.torchrun.restart.continuation import Continuation
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -97,7 +98,9 @@ class Steps:
         self.updates_within_steps = 0  # counts the updates that are no steps, as under LocalSGD
         self.on_step: list[Callable[[], None]] = []  # called just before a step is reported
         self._link = link
-        self.passes = Passes(link, self._on_model)
+        self.continuation = Continuation(link, self._find_weights)
+        self.passes = Passes(link, self._on_model, self.continuation)
+        self._optimizers = weakref.WeakSet[Any]()
         # The units of each optimizer, by the id of the unit's first parameter.
         self._units = weakref.WeakKeyDictionary[Any, dict[int, Unit]]()
         self._lead: Unit | None = None
@@ -129,12 +132,21 @@ class Steps:
             plain_init(optimizer, *args, **keywords)
             self._link.guarded(self._on_optimizer, optimizer)
 
-        @patches.STEPS.wrap("torch.nn:Module.load_state_dict")
         def load_state_dict(plain_load: Original, *args: Any, **keywords: Any) -> Any:
             if self._hand_written:  # Loading changes the weights, but must not count as a step.
                 self._link.guarded(self.notice_hand_written_update)
                 self._update = None
-            return plain_load(*args, **keywords)
+            result = plain_load(*args, **keywords)
+            self._link.guarded(self.continuation.on_load)
+            return result
+
+        patches.STEPS.wrap("torch.nn:Module.load_state_dict")(load_state_dict)
+        patches.STEPS.wrap("torch.optim:Optimizer.load_state_dict")(load_state_dict)
+
+        @patches.STEPS.wrap("torch.utils.data:DataLoader.__iter__")
+        def begin_pass(plain_iter: Original, loader: object) -> Any:
+            self._link.guarded(self.continuation.on_pass, loader)
+            return plain_iter(loader)
 
         register_optimizer_step_pre_hook(lambda optimizer, *_: before(optimizer))
         register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
@@ -166,6 +178,7 @@ class Steps:
                     self._link.send(replace(sample, step=self.count, is_saved=True))
         if not is_of_snapshot:
             self._round = Round(self.count)
+            self._link.guarded(self.continuation.on_export)
 
     def notice_hand_written_update(self) -> None:
         """Counts a step if a script without an optimizer has changed its weights."""
@@ -182,8 +195,13 @@ class Steps:
             same = replace(last, weights_before=last.weights, optimizer_before=last.optimizer)
             self._report(replace(same, inputs=0, random=0, loss=None, has_idle_rank=True))
 
+    def _find_weights(self) -> list[int]:
+        spots = map(sampling.spot_weights, self._optimizers)
+        return [sampling.digest(each, self._link.rank) for each in spots]
+
     def _on_optimizer(self, optimizer: Optimizer) -> None:
         self._has_optimizer = True
+        self._optimizers.add(optimizer)
         self._hand_written = None
 
     def _on_model(self, model: Module) -> bool:
@@ -193,6 +211,7 @@ class Steps:
         self.notice_hand_written_update()
         if not self._hand_written or self._hand_written.model() is None:
             self._hand_written = HandWritten(model)
+            self._optimizers.add(self._hand_written)
             self._lead = self._update = None
         if not self._update:
             self._update = self._begin_update(self._hand_written)
@@ -341,6 +360,8 @@ class Steps:
         self._passes_sat_out = 0
         self._last_state = sampling.State(fingerprint.weights, fingerprint.optimizer)
         self._link.send(fingerprint)
+        has_moved = fingerprint.weights != fingerprint.weights_before
+        self.continuation.on_step(self.count, fingerprint.weights if has_moved else 0)
         self._link.send_setup()
 
 

@@ -121,11 +121,12 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
     if (end.kind == job::EndKind::completed) show_sample(config, paths);
     make_report(paths, summary.steps, journal.committed_before());
   }
-  if (end.kind == job::EndKind::failed) {
-    if (!written) console::tell_message(written.error().message);
+  // The result of a torchrun job is in the script's own files, and not in our records.
+  if (end.kind != job::EndKind::failed && recovery_policy(config).owns_ranks)
+    TESON_TRY_VOID(written);
+  if (!written) console::tell_message(written.error().message);
+  if (end.kind == job::EndKind::failed)
     return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
-  }
-  TESON_TRY_VOID(written);
   const bool is_at_limit = time_is_over || is_at_step_limit(config, end.step);
   if (end.kind == job::EndKind::stopped && !is_at_limit) return ExitStatus::interrupted;
   return ExitStatus::done;

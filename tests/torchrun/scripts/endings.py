@@ -15,6 +15,7 @@ import teson
 
 (habit,) = sys.argv[1:]
 CHECKPOINT = Path("out/last.pt")
+is_first_attempt = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
 
 
 def is_first_time(name):
@@ -29,7 +30,7 @@ def replace_and_die(*paths, replace=os.replace):
 
 
 def save(step):
-    if habit == "dies_in_the_last_save" and step == 40:
+    if habit == "dies_in_the_last_save" and step == 40 and is_first_attempt:
         os.replace = replace_and_die  # Tesón makes the save atomic with this function.
     if dist.get_rank() == 0:
         torch.save([step, net.state_dict(), optimizer.state_dict()], CHECKPOINT)

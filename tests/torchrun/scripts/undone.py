@@ -31,7 +31,7 @@ def save(step):
 def die_once(number):
     dist.barrier()
     if dist.get_rank() == 0 and not has_failed:
-        Path("failed").touch()
+        os.mkfifo("failed")  # A restart would take an ordinary file back.
         os.kill(os.getpid(), number)
     dist.barrier()
 

@@ -327,6 +327,8 @@ class Protection:
 
     def _resumed_save(self) -> messages.SaveRecord | None:
         saves = self._link.job.past["saves"]
+        if self._link.verdict != Verdict.PENDING:  # A later save to the same path may be undone.
+            saves = [each for each in saves if each["step"] <= self._link.job.resumed_step]
         return next((each for each in saves if self.loaded.has_any_in(each["paths"])), None)
 
     def _before_unloaded(self, file: Path, change: Change, step: int) -> None:

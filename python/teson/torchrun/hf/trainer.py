@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from teson.common.dependency import Original
 from teson.torchrun import messages, patches
-from teson.torchrun.frameworks import begin_stage, offer_saves, withdraw_saves
+from teson.torchrun.frameworks import begin_stage, end_stage, offer_saves, withdraw_saves
+from teson.torchrun.hf import reference
 from teson.torchrun.hf.checkpoints import Choice, choose_checkpoint
 from teson.torchrun.messages import Topic
 from teson.torchrun.saves import Saves
@@ -62,7 +63,7 @@ def adapt(saves: Saves, _: object) -> None:
     link = saves.link
 
     class Supervised(TrainerCallback):
-        """Passes the controller's save requests to the Trainer, and reports each save."""
+        """Passes the controller's save requests to the Trainer."""
 
         def __init__(self, trainer: Trainer, choice: Choice, undo: contextlib.ExitStack) -> None:
             self._trainer = trainer
@@ -92,8 +93,18 @@ def adapt(saves: Saves, _: object) -> None:
         ) -> None:
             control.should_save |= link.should_save()
 
+    class Saving(TrainerCallback):
+        """Reports a save once the code after it has run, such as the evaluation of an epoch."""
+
+        _has_saved = False
+
         def on_save(self, *_: Any, **__: Any) -> None:
-            link.send(messages.Saved(saves.steps.count))
+            self._has_saved = True
+
+        def on_step_begin(self, *_: Any, **__: Any) -> None:
+            if self._has_saved:
+                link.send(messages.Saved(saves.steps.count))
+            self._has_saved = False
 
     @patches.TRAINER.wrap("transformers.trainer:Trainer.train")
     def train(
@@ -101,6 +112,8 @@ def adapt(saves: Saves, _: object) -> None:
     ) -> Any:
         if not getattr(self.args, "save_only_model", False):
             offer_saves(link)
+        # vLLM samples from generators that no checkpoint holds.
+        saves.steps.passes.has_repeatable_inputs = not getattr(self.args, "use_vllm", False)
         choice = _agree_on_checkpoint(saves, self, resume_from_checkpoint)
         saves.protection.keeps_foreign_files |= choice.has_foreign_files
         if choice.is_snapshot:
@@ -108,9 +121,12 @@ def adapt(saves: Saves, _: object) -> None:
         with contextlib.ExitStack() as undo:
             self.add_callback(Supervised(self, choice, undo))
             undo.callback(self.remove_callback, Supervised)
+            self.callback_handler.callbacks.insert(0, Saving())
+            undo.callback(self.remove_callback, Saving)
             undo.callback(withdraw_saves, link)
             result = plain(self, choice.path or resume_from_checkpoint, *args, **keywords)
-            link.send(messages.StageEnded(saves.stage))
+            end_stage(saves)
             return result
 
     trainer_snapshots.adapt(saves)
+    reference.adapt()

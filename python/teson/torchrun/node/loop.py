@@ -29,7 +29,7 @@ from teson.torchrun.node.inputs import InputRecorder
 from teson.torchrun.node.launcher import Launcher
 from teson.torchrun.node.processes import Launched, Python, Watchdog, handles, kill_descendants
 from teson.torchrun.node.sigterms import DeferredSigterms
-from teson.torchrun.node.storage import Storage
+from teson.torchrun.node.storage import Storage, write_record
 from teson.torchrun.node.store import Store, has_agent_store
 
 _STACK_SECONDS = 0.5
@@ -293,6 +293,8 @@ class Node:
                 self._storage.note_created(message)
             elif isinstance(message, messages.Appended):
                 self._storage.thread.submit(appends.record, message)
+            elif isinstance(message, messages.Recorded):
+                self._storage.thread.submit(write_record, message)
             elif isinstance(message, messages.Accessed):
                 self._storage.thread.submit(self._inputs.on_access, message)
             elif isinstance(message, messages.Raised):

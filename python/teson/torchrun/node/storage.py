@@ -16,6 +16,13 @@ from teson.torchrun.snapshots import files as snapshot_files
 _PATIENCE_SECONDS = 5
 
 
+def write_record(record: messages.Recorded) -> None:
+    unfinished = Path(f"{record.path}.new")
+    unfinished.parent.mkdir(exist_ok=True)
+    unfinished.write_text(record.text)
+    unfinished.replace(record.path)
+
+
 class Storage:
     """Finds the checkpoint to resume from, and restores or removes backups and snapshots."""
 

@@ -1,0 +1,174 @@
+"""same_run.py NAME=VALUE…: four epochs of six steps. Its checkpoint holds no random state.
+
+Plain Python is the reference. With KILL=STEP:MOMENT,…, the last rank dies once at each, where the
+moment is `step` or `validation`.
+"""
+
+import copy
+import hashlib
+import itertools
+import multiprocessing
+import os
+import random
+import signal
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+DEFAULTS = dict(
+    seed="yes",
+    data="by_step",
+    split="before_load",
+    noise="none",
+    schedule="none",
+    average="none",
+    every="6",
+    layout="last",
+    mistake="none",
+)
+way = SimpleNamespace(**DEFAULTS | dict(word.split("=") for word in sys.argv[1:]))
+EPOCH = 6
+rank = int(os.environ.get("RANK", 0))
+world_size = int(os.environ.get("WORLD_SIZE", 1))
+PICKERS = {
+    "python": lambda: random.sample(range(24), 4),
+    "numpy": lambda: numpy.random.choice(24, 4).tolist(),
+    "torch": lambda: torch.randint(24, [4]).tolist(),
+}
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+
+    def forward(self, x):
+        if self.training and way.noise == "forcing":
+            x = x * random.random() + numpy.random.rand()
+        return nn.functional.dropout(self.layers(x), 0.3, self.training and way.noise == "dropout")
+
+
+def die_if_due(step, moment):
+    mark = Path(f"killed_{step}_{moment}")
+    is_due = f"{step}:{moment}" in os.environ.get("KILL", "").split(",")
+    if is_due and rank == world_size - 1 and not mark.exists():
+        os.mkfifo(mark)  # A restart would take an ordinary file back.
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def split():
+    order = random.sample(range(32), 32)
+    return order[:24], order[24:]
+
+
+def batches(first):
+    """Yields the rows of the steps from `first` to the end of its epoch."""
+    steps = range(first, first + EPOCH - first % EPOCH)
+    if way.data in ("loader", "workers"):
+        loader = DataLoader(training, 4, shuffle=True, num_workers=way.data == "workers")
+        yield from (ids.tolist() for ids in itertools.islice(loader, first % EPOCH, None))
+    elif way.data == "by_step":
+        yield from (training[step % EPOCH * 4 :][:4] for step in steps)
+    elif way.data == "ahead":
+        for _ in steps:
+            fetched.append([training[each] for each in PICKERS["torch"]()])
+            yield fetched.pop(0)
+    else:
+        yield from ([training[each] for each in PICKERS[way.data]()] for _ in steps)
+
+
+def train(ids, epoch):
+    x = rows[ids] + epoch
+    target = x + torch.randn_like(x) if way.noise == "target" else x
+    (model(x) - target).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    for mean, weight in zip(average.state_dict().values(), net.parameters()):
+        mean.lerp_(weight.detach(), 0.1)
+    seen.extend(ids)
+
+
+def validate(step):
+    net.eval()
+    with torch.no_grad():
+        parts = DataLoader(validation, 4) if way.data in ("loader", "workers") else [validation]
+        score = sum((net(rows[ids]) - rows[ids]).square().mean().item() for ids in parts)
+    net.train()
+    die_if_due(step, "validation")
+    if rank == 0:
+        with open("scores.csv", "a") as file:
+            print(f"{step},{score:.6f}", file=file)
+
+
+def save(step):
+    if rank == 0:
+        state = {name: part.state_dict() for name, part in parts.items()}
+        name = "last.pt" if way.layout == "last" else f"step_{step:02}.pt"
+        torch.save(state | {"step": step, "seen": seen}, name)
+    if world_size > 1:
+        dist.barrier()
+
+
+def load():
+    for path in sorted(Path().glob("*.pt"))[-1:]:
+        state = torch.load(path)
+        for name, part in parts.items():
+            if way.mistake != f"forgets_{name}":
+                part.load_state_dict(state[name])
+        seen.extend(state["seen"])
+        return state["step"] + EPOCH * (way.mistake == "skips_epoch")
+    return 0
+
+
+multiprocessing.set_start_method("fork")
+if way.seed == "yes":
+    for seed in (random.seed, numpy.random.seed, torch.manual_seed):
+        seed(rank)
+rows = torch.randn(32, 8)
+model = net = Net()
+if world_size > 1:
+    dist.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.AdamW(net.parameters(), 0.01)
+average = copy.deepcopy(net) if way.average == "module" else nn.Module()
+if way.average == "buffers":
+    average.register_buffer("mean", torch.zeros(8, 8))
+schedule = {
+    "none": lambda: lr_scheduler.LambdaLR(optimizer, lambda _: 1),
+    "warm": lambda: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, EPOCH),
+    "by_epoch": lambda: lr_scheduler.MultiStepLR(optimizer, [1, 3]),
+}[way.schedule]()
+parts = {"net": net, "optimizer": optimizer, "average": average, "schedule": schedule}
+seen = []
+if way.split == "before_load":
+    training, validation = split()
+step = load()
+if way.split == "after_load":
+    training, validation = split()
+fetched = [[training[each] for each in PICKERS["torch"]()]] if way.data == "ahead" else []
+while step < 4 * EPOCH:
+    for ids in batches(step):
+        train(ids, epoch=step // EPOCH)
+        step += 1
+        if way.schedule != "by_epoch" or step % EPOCH == 0:
+            schedule.step()
+        if step % int(way.every) == 0:
+            save(step)
+            validate(step)
+        die_if_due(step, "step")
+if rank == 0:
+    tensors = [*net.parameters(), *average.state_dict().values()]
+    digest = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in tensors))
+    print("RESULT", digest.hexdigest(), Path("scores.csv").read_text().split())
+    different = {tuple(seen[first : first + 4]) for first in range(0, len(seen), 4)}
+    print(f"{len(different)} batches, {len(set(seen) & set(validation))} leaks")
+if world_size > 1:
+    dist.barrier()
+    dist.destroy_process_group()

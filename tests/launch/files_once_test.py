@@ -101,7 +101,7 @@ def record():
 for step in job.steps(range(1, 9)):
     train()
     job.once(record)
-    job.once(lambda: os.system(f"[ -e other ] || [ {step} != 5 ] || echo x | tee other >>shared"))
+    job.once(lambda: os.system(f"sh neighbour.sh {step}"))
 """
 LOSES_A_SAVE = """
 is_first_leader = job.once(os.getpid) == os.getpid()
@@ -230,8 +230,11 @@ def test_a_replay_changes_no_file_even_through_native_code(case):
 @pytest.mark.slow
 def test_a_rollback_takes_files_back_unless_they_have_another_writer(case):
     (case.folder / "a.py").write_text(LOOP + ROLLED_BACK)
+    (case.folder / "neighbour.sh").write_text("[ -e x ] || [ $1 != 5 ] || echo x | tee x >>shared")
     (case.folder / "log").write_text("earlier\n" * 200_000)  # too large for a copy
-    launch(case, "run", ["a.py"], sets=["checkpoint.every=3"], inject=["kill:replica=0,step=6"])
+    kill = ["kill:replica=0,step=6"]
+    run = launch(case, "run", ["a.py"], sets=["checkpoint.every=3"], inject=kill)
+    assert "shared'] too, so the repeated steps' lines stay" in run.text(), run.text()
     assert (case.folder / "log").read_text().split() == ["earlier"] * 200_000 + list("12345678")
     assert sorted(each.name for each in case.folder.glob("export*")) == ["export7", "export8"]
     assert (case.folder / "shared").read_text().split()[:6] == list("12345x")
@@ -267,14 +270,14 @@ def test_a_death_in_a_save_without_a_guard_never_leaves_a_damaged_file_with_stat
     (case.folder / "a.py").write_text(LOOP + UNGUARDED)
     command, status = ["a.py", when], int(when == "after")
     run = launch(case, "run", command, status=status, replicas=2, sets=WAITING)
-    assert ("['last.pt'], which is damaged" in run.text()) == bool(status), run.text()
+    assert ("['last.pt'], which may be damaged" in run.text()) == bool(status), run.text()
     if status:
         launch(case, "run", command, replicas=2)
     assert zipfile.ZipFile(case.folder / "last.pt").testzip() is None
 
 
 @pytest.mark.soak
-def test_a_rollback_does_not_empty_a_large_file_that_is_not_written_again(case):
+def test_a_rollback_restores_a_large_file_that_is_not_written_again(case):
     (case.folder / "a.py").write_text(
         LOOP
         + """
@@ -289,7 +292,7 @@ print("best is of step", int(torch.load("best.pt")[0]))
 """
     )
     run = launch(case, "run", ["a.py"], sets=["checkpoint.every=3"])
-    assert "best is of step 4" in run.text(), run.text()
+    assert "best is of step 1" in run.text(), run.text()
 
 
 @pytest.fixture

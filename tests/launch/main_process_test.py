@@ -39,7 +39,7 @@ def test_a_death_in_a_guarded_block_leaves_no_half_file(case):
     for name in ("die", "older.txt", "source.txt"):
         (case.folder / name).write_text("kept")
     run = launch(case, "run", [SCRIPTS / "prepares.py"])
-    (aside,) = run.folder.glob(f"set_aside/*/files{case.folder.resolve()}/*")
+    (aside,) = run.folder.glob(f"set_aside/*/files{case.folder.resolve()}/data")
     assert (aside / "rows.txt").read_text() == "first\n" and aside.name in run.text(), run.text()
     assert (case.folder / "data/rows.txt").read_text() == "first\nsecond\n"
     assert {(case.folder / name).read_text() for name in ("older.txt", "converted.txt")} == {"kept"}

@@ -1,5 +1,6 @@
 """A follower's block does what it would do alone, and changes no real file. No worker runs here."""
 
+import contextlib
 import glob
 import importlib
 import os
@@ -135,14 +136,19 @@ class Worker:
     def __init__(self, module, run_dir):
         self.warnings = []
         self.writer = module.Writer(str(run_dir), self.warnings.append, workers=2)
+        self.writer.listen()
         self.timing = module.Timing
 
     def following(self, timing="TOGETHER"):
         return self.writer.following(self.timing[timing])
 
+    @contextlib.contextmanager
     def leading(self):
         self.writer.set_leads(True)
-        return self.writer.leading(self.timing.TOGETHER, is_repeated=True)
+        interception = importlib.import_module("teson.launch.files.interception")
+        with interception.intercepting(self.writer.open_file):
+            with self.writer.leading(self.timing.TOGETHER, is_repeated=True):
+                yield
 
     def run_round(self, leads):
         with self.writer.in_round(1):
@@ -157,7 +163,7 @@ def workers(monkeypatch, tmp_path):
     module = importlib.import_module("teson.launch.files.one_writer.writer")
     monkeypatch.setattr("teson.launch.files.one_writer.diversion._FOLDER_WAIT_SECONDS_MAX", 0)
     module.file_events.listen(lambda _: None)  # The first listener installs the audit hook.
-    monkeypatch.setattr(module.file_events, "_listeners", [lambda _: None])
+    monkeypatch.setattr(module.file_events, "_listeners", [(lambda _: None, False)])
     for folder in ("run", "tmp"):
         (tmp_path / folder).mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
@@ -186,10 +192,20 @@ def test_a_follower_sees_its_own_changes_and_makes_none(workers, tmp_path, block
         assert block("a follower") == expected
     follower.run_round(leads=False)
     assert files() == before
-    assert not os.listdir(tmp_path / "tmp") and not list(tmp_path.glob("run/unfinished/*"))
+    assert not os.listdir(tmp_path / "tmp") and not list(tmp_path.glob("run/undo/write-*"))
 
 
-@pytest.mark.parametrize("block", [reads_back, appends, renames_a_folder, copies_and_links])
+@pytest.mark.parametrize(
+    "block",
+    [
+        reads_back,
+        appends,
+        renames_a_folder,
+        copies_and_links,
+        renames_an_earlier_file,
+        clears_a_folder,
+    ],
+)
 @pytest.mark.parametrize("main_has_finished", [False, True])
 def test_a_new_leader_lands_only_what_the_last_one_has_not(
     workers, tmp_path, block, main_has_finished
@@ -298,6 +314,18 @@ def test_a_log_that_stays_open_gets_the_lines_of_each_leader(workers):
     assert Path("own/log.txt").read_text() == "as the leader\n"
 
 
+def test_an_open_log_gets_the_line_that_its_main_process_has_died_in(workers):
+    _, follower = workers
+    with follower.following():
+        log = open("log.txt", "a")  # noqa: SIM115
+    follower.run_round(leads=False)
+    with follower.following():
+        log.write("new\n")
+    follower.run_round(leads=True)
+    log.close()
+    assert Path("log.txt").read_text() == "old\nnew\n"
+
+
 def test_other_code_than_the_block_writes_real_files(workers, monkeypatch):
     _, follower = workers
     monkeypatch.setenv("TRITON_CACHE_DIR", os.path.abspath("cache"))
@@ -324,5 +352,7 @@ def test_a_file_that_is_too_large_for_a_private_copy_is_not_read_back(workers):
         shutil.copy("big", "best")
         with pytest.raises(Exception, match="Set TMPDIR to a larger disk"):
             follower.writer.file_to_read("best")
+    lost = []
+    follower.writer.on_lost_write = lost.append
     follower.run_round(leads=True)
-    assert files() == before
+    assert files() == before and list(map(os.path.basename, lost)) == ["best", "big"]

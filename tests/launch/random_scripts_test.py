@@ -27,6 +27,8 @@ def files_in(folder):
     """Returns the contents of the script's files. A database counts by its rows."""
     found = {}
     for path in folder.rglob("*"):
+        if path.suffix in (".db-wal", ".db-shm"):
+            continue
         if path.suffix == ".db":
             with contextlib.closing(sqlite3.connect(path)) as database:
                 found[path.name] = list(database.iterdump())

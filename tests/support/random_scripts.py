@@ -124,6 +124,28 @@ FILE_OPERATIONS = {
         "    rows.execute('insert into steps values (?)', [text])",
     ),
     "program": Part("", "subprocess.run(f'echo {step} >by_program.txt', shell=True, check=True)"),
+    "open log": Part("held = open('held.log', 'w')", "print(text, file=held)"),
+    "open table": Part(
+        "table = sqlite3.connect('table.db')\ntable.execute('pragma journal_mode = wal')\n"
+        "table.execute('drop table if exists steps')\ntable.execute('create table steps (text)')",
+        "table.execute('insert into steps values (?)', [text])\n"
+        "if step % 3 == 0:\n    table.commit()",
+    ),
+    "archive": Part(
+        "",
+        "with zipfile.ZipFile('all.zip', 'a') as archive:\n"
+        "    archive.writestr(zipfile.ZipInfo(str(step)), text)",
+    ),
+    "large best": Part(
+        "torch.save(torch.zeros(300_000), 'large.pt')",
+        "if step % 4 == 1:\n    torch.save(torch.load('large.pt') + loss, 'large.pt')",
+    ),
+    "large rotation": Part(
+        "",
+        "torch.save(torch.full([300_000], loss), f'model-{step}.pt')\n"
+        "if step > 1:\n    os.remove(f'model-{step - 1}.pt')",
+    ),
+    "appending program": Part("", "os.system(f'echo {step} >>appended.txt')"),
     "earlier": Part("", "with open('earlier.log', 'a') as file:\n    print(text, file=file)"),
 }
 # In the third place, all workers run the block, since it sets a variable.
@@ -153,6 +175,7 @@ ITEMS = {
 }
 HEAD = f"""\
 import collections, contextlib, copy, itertools, json, os, random, shutil, sqlite3, subprocess
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace as Box
 import numpy, torch

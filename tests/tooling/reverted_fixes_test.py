@@ -68,11 +68,11 @@ BUGS = {
         symptom="weight_orig shares its memory",
     ),
     "60694490-a_converted_file_is_set_aside": Bug(
-        file="launch/runtime/undo_log.py",
-        fixed="removed not in created and os.path.lexists(removed)",
-        reverted="False",
+        file="launch/runtime/journals/first_blocks.py",
+        fixed="not is_ours(event.path)",
+        reverted="event.change.name != 'REMOVE'",
         test="launch/main_process_test.py::test_a_death_in_a_guarded_block_leaves_no_half_file",
-        symptom="too many values to unpack",  # A second file is set aside.
+        symptom="converted.txt",  # Its source is gone, so it is not made again.
     ),
     "fefcbc06-types_of_settings": Bug(
         file="launch/integrations/transformers/sharding_settings.py",

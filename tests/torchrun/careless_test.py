@@ -93,8 +93,8 @@ def test_repeated_steps_append_their_lines_once(case, habit, said):
     (table := case.folder / "results.csv").write_text("earlier\n")
     run = expect(start(case, CARELESS, habit, KILL=28), 0, said, plain_result(case))
     assert table.read_text().split() == ["earlier", *LINES]
-    (removed,) = run.folder.glob("appended/*.removed")
-    assert removed.read_text().split()[-2:] == ["24", "28"]
+    (removed,) = run.folder.glob("appended/*-removed/**/results.csv")
+    assert removed.read_text().split()[6:8] == ["24", "28"]
 
 
 @pytest.mark.soak

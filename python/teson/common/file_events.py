@@ -10,7 +10,7 @@ import enum
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -25,6 +25,7 @@ class Change(enum.Enum):
     UPDATE = enum.auto()  # may change a part through native code, as a database does
     REPLACE = enum.auto()  # renames another file or folder to this name
     REMOVE = enum.auto()
+    UNKNOWN = enum.auto()  # A program has been given this path, and may do anything or nothing.
 
 
 @dataclass(frozen=True)
@@ -33,19 +34,20 @@ class FileEvent:
     path: str  # absolute, without symbolic links among its folders
     source: str = ""  # of REPLACE, if it is known
     appends: bool = False  # of AMEND: every write goes to the file's end
+    is_detail: bool = False  # Only a journal needs to know, as of a write to an open file.
 
 
-_AUDITED = "open", "os.mkdir", "os.rename", "os.remove"
-_listeners: list[Callable[[FileEvent], None]] = []
+_AUDITED = "open", "os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.link", "os.symlink"
+_listeners: list[tuple[Callable[[FileEvent], None], bool]] = []
 _thread = threading.local()
 
 
-def listen(listener: Callable[[FileEvent], None]) -> None:
+def listen(listener: Callable[[FileEvent], None], wants_details: bool = False) -> None:
     """The listener runs on the thread that makes the change, and is not told of its own changes."""
     if not _listeners:
         for name in _AUDITED:
             on_audit_event(name, partial(_audit, name))
-    _listeners.append(listener)
+    _listeners.append((listener, wants_details))
 
 
 def is_muted() -> bool:
@@ -67,8 +69,9 @@ def announce(event: FileEvent) -> None:
     if is_muted() or not holds_data(event.path):
         return
     with muted():
-        for listener in _listeners:
-            listener(event)
+        for listener, wants_details in _listeners:
+            if wants_details or not event.is_detail:
+                listener(event)
 
 
 def holds_data(path: str) -> bool:
@@ -76,6 +79,17 @@ def holds_data(path: str) -> bool:
     if path.startswith(("/proc/", "/sys/", "/dev/")):
         return path.startswith("/dev/shm/")
     return not path.endswith(".lock") and "/__pycache__" not in path
+
+
+def open_paths() -> Iterator[str]:
+    """Yields the files that this process holds open."""
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            yield os.readlink(f"/proc/self/fd/{descriptor}")
+
+
+def is_open(path: str) -> bool:
+    return path in open_paths()
 
 
 def _resolve(path: Any, folder_descriptor: int) -> str:
@@ -91,6 +105,8 @@ def _event_of_open(path: Any, flags: int) -> FileEvent | None:
         return None
     path = os.path.realpath(os.fsdecode(path))
     is_new = not flags & os.O_APPEND and not os.path.exists(path)
+    if is_new and not flags & os.O_CREAT:  # The call will fail, and zipfile then makes the file.
+        return FileEvent(Change.UPDATE, path, is_detail=True)
     if is_new or flags & os.O_TRUNC:
         return FileEvent(Change.WRITE, path)
     return FileEvent(Change.AMEND, path, appends=bool(flags & os.O_APPEND))
@@ -104,9 +120,12 @@ def _audit(name: str, *arguments: Any) -> None:
             source, target, source_folder, target_folder = arguments
             source = _resolve(source, source_folder)
             event = FileEvent(Change.REPLACE, _resolve(target, target_folder), source)
+        elif name.endswith("link"):
+            event = FileEvent(Change.REPLACE, _resolve(arguments[1], arguments[-1]), is_detail=True)
         else:
             change = Change.MAKE_FOLDER if name == "os.mkdir" else Change.REMOVE
-            event = FileEvent(change, _resolve(arguments[0], arguments[-1]))
+            path = _resolve(arguments[0], arguments[-1])
+            event = FileEvent(change, path, is_detail=name == "os.rmdir")
     except Exception:  # The call will reject its arguments itself, or Python is shutting down.
         return
     if event:

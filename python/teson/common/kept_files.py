@@ -93,19 +93,17 @@ class KeptFiles:
                 self._copy(copy, own)
 
     @muted()
-    def note_created(self, path: str, *, makes_folder: bool = True) -> None:
-        """`restore` will take this new file or folder away, if our own folder exists."""
-        if makes_folder:
-            self.folder.mkdir(parents=True, exist_ok=True)
+    def note_created(self, path: str) -> None:
+        """`restore` will take this new file or folder away."""
+        self.folder.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError, FileNotFoundError):
             (self.folder / f"created-{_short_name(path)}").symlink_to(path)
 
-    @muted()
-    def forget_created(self) -> None:
-        """Lets the new files stand. Other threads and processes may do so at the same time."""
-        with contextlib.suppress(FileNotFoundError):
-            for note in self.folder.glob("created-*"):
-                note.unlink(missing_ok=True)
+    def place_for(self, path: str) -> str:
+        """Returns where the caller itself may put a version of this file."""
+        copy = self.folder / "files" / path.lstrip("/")
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        return str(copy)
 
     @muted()
     def restore(self, aside: KeptFiles, *, is_reversible: bool = False) -> list[Path]:

@@ -49,7 +49,20 @@ BZ2 = PYTHON._replace(names={"bz2": "_builtin_open="})  # A Python may be built 
 SQLITE = PYTHON._replace(names={"sqlite3": "connect="})
 NUMPY = Dependency("numpy", "2", {"numpy:memmap": "__new__="})
 H5PY = Dependency("h5py", "3", {"h5py:File": "__init__="})
-PYARROW = Dependency("pyarrow", "27", {"pyarrow.parquet:ParquetWriter": "__init__="})
+# The second parameter of each of these may be a path, which native code writes.
+PYARROW_WRITERS = Dependency(
+    "pyarrow",
+    "27",
+    {
+        "pyarrow.parquet:ParquetWriter": "__init__=",
+        "pyarrow.ipc:RecordBatchFileWriter": "__init__=",
+        "pyarrow.ipc:RecordBatchStreamWriter": "__init__=",
+        "pyarrow.orc:ORCWriter": "__init__=",
+        "pyarrow.csv": "write_csv=",
+        "pyarrow.feather": "write_feather=",
+    },
+)
+TORCH_WRITERS = Dependency("torch", "2.7 to 2.16", {"torch.export": "save=", "torch.jit": "save="})
 TORCH = Dependency(
     "torch",
     "2.7 to 2.16",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import json
@@ -14,11 +15,13 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from teson.common import file_events
+from teson.common.journal import commands
 from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat, standby
 from .command import run_launched_scripts_here, run_on_large_stack
 from .files import appends, programs, read_only, repeats, results
+from .files.interception import intercepting
 from .files.one_writer import writer
 from .files.unshared import is_own_entry
 from .integrations.gpu_libraries import adapt_gpu_libraries
@@ -26,8 +29,10 @@ from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .main_process.common_lines import CommonLines
 from .preflight import package_of
-from .runtime import block_journals, lost_writes, notes, process, rollback, undo_log
+from .runtime import notes, process
+from .runtime.call_site import is_scripts_call
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
+from .runtime.journals import blocks, first_blocks, lost_writes, recording, rollback
 from .runtime.settings import watch_job_files
 
 # With any of these variables, Accelerate would start a process group of its own.
@@ -35,6 +40,7 @@ _LAUNCHER_VARIABLES = (
     *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK", "LOCAL_RANK", "PMI_SIZE", "PMI_RANK"),
     *("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
+_for_life = contextlib.ExitStack()
 
 
 def _finish() -> None:
@@ -62,11 +68,11 @@ def _end_job() -> None:
 
 
 def _check_saves(workers: Any) -> None:
-    if damaged := lost_writes.damaged_saves():
+    if damaged := lost_writes.damaged():
         workers.stop_unless_accepted(
-            f"the training has ended, but a worker has died while all workers saved {damaged}, "
-            "which is damaged. Repeat the command to save it again from the last checkpoint, and "
-            "put the save under `if rank == 0:` or into job.once()"
+            f"the training has ended, but a worker has died while all workers wrote {damaged}, "
+            "which may be damaged. Repeat the command to write it again from the last checkpoint, "
+            "and put the write under `if rank == 0:` or into job.once()"
         )
 
 
@@ -111,6 +117,25 @@ def _stand_by(worker: process.Process) -> None:
     _command.cache_clear()
 
 
+def _record_changes(worker: process.Process) -> None:
+    """Sets the journals up. They listen before the writer, which releases their hard links."""
+    run_dir = os.path.realpath(worker.settings["run_dir"])
+    own = writer.current = writer.Writer(run_dir, worker.warn, worker.count)
+    own.on_lost_write = lost_writes.add
+    select = functools.partial(recording.repeated_part, is_unshared=own.is_unshared)
+    rollback.current = rollback.Rollback(run_dir, worker.settings["checkpoint.dir"], select)
+    file_events.listen(rollback.current.note, wants_details=True)
+    blocks.current = blocks.BlockJournals(run_dir, select)
+    if worker.has_peers:
+        file_events.listen(blocks.current.note, wants_details=True)
+    is_ours = functools.partial(is_own_entry, run_dir=run_dir)
+    file_events.listen(functools.partial(first_blocks.note, is_ours), wants_details=True)
+    own.listen()
+    commands.announce_programs(is_scripts_call)
+    _for_life.enter_context(intercepting(recording.open_followed))
+    _for_life.enter_context(intercepting(own.open_file))
+
+
 def _protect_files(worker: process.Process) -> None:
     """Decides what becomes of the script's changes to files, before its first line runs."""
     run_dir = worker.settings["run_dir"]
@@ -119,21 +144,13 @@ def _protect_files(worker: process.Process) -> None:
         read_only.protect_from_replay(run_dir)
         return
     # Each protection outlasts those after it.
+    _record_changes(worker)
     if worker.has_peers:
         CommonLines(run_dir)
     if process.CHECKED_EPOCH_STEPS:
         read_only.CheckedFiles(run_dir)
     results.current = results.Results(run_dir, not worker.is_first_try)
     worker.is_restarting = results.current.is_repeating
-    # The journals listen first, since the writer may empty a file that is about to be overwritten.
-    is_ours = functools.partial(is_own_entry, run_dir=os.path.realpath(run_dir))
-    rollback.current = rollback.Rollback(run_dir, is_ours)
-    file_events.listen(rollback.current.note)
-    block_journals.current = block_journals.BlockJournals(run_dir, rollback.current.records)
-    file_events.listen(block_journals.current.note)
-    writer.current = writer.Writer(run_dir, worker.warn, worker.count)
-    writer.current.on_lost_write = lost_writes.add
-    file_events.listen(undo_log.note)
     file_events.listen(appends.current.note)
 
 

@@ -603,7 +603,7 @@ class Accessed(Local):
 
 @dataclass
 class Appended(Local):
-    journal: str  # a file in the run folder; see files/appends.py
+    journal: str  # a file in the run folder; see files/spans.py
     line: str
     is_first: bool  # The journal's earlier lines no longer hold.
 

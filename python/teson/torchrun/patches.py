@@ -61,6 +61,12 @@ SAFETENSORS = Dependency(
     {"safetensors.torch": "load_file= save_file="},
     purpose="Sees its native reads and writes, and makes the write of a checkpoint atomic.",
 )
+SQLITE = Dependency(
+    "Python",
+    "3.11 to 3.15",
+    {"sqlite3": "connect="},
+    purpose="Sees a script's changes to a database, which a restart takes back.",
+)
 PROCESS_GROUPS = STEPS._replace(
     names={"torch.distributed.distributed_c10d": "_update_default_pg= _get_default_store"},
     purpose="Learns which process is which rank.",

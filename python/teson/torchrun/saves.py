@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 
 from teson.common import file_events
-from teson.common.file_events import Change, FileEvent
+from teson.common.file_events import Change, FileEvent, is_open
 from teson.common.kept_files import files_in
 from teson.torchrun import messages, sampling
 from teson.torchrun.checkpoints import unmatched_patterns
-from teson.torchrun.files.protection import Protection, is_binary, is_open
+from teson.torchrun.files.protection import Protection, is_binary
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Topic, Verdict
 from teson.torchrun.snapshots.rank import Snapshots

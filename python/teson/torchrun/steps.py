@@ -95,6 +95,7 @@ class Steps:
 
     def __init__(self, link: Link) -> None:
         self.count = 0  # the steps that this process has made
+        self.saved_count = 0  # `count` at the latest save or snapshot
         self.updates_within_steps = 0  # counts the updates that are no steps, as under LocalSGD
         self.on_step: list[Callable[[], None]] = []  # called just before a step is reported
         self._link = link
@@ -169,6 +170,7 @@ class Steps:
 
     def sample_all(self, is_of_snapshot: bool = False) -> None:
         """Sends a full sample of every unit, as the reference for a later resume."""
+        self.saved_count = self.count
         for optimizer, units in self._units.items():
             known = _by_id(optimizer)
             for unit in (each for each in units.values() if not each.is_wrapper):

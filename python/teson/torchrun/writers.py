@@ -11,6 +11,7 @@ import errno
 import functools
 import os
 import shutil
+import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -254,7 +255,20 @@ def _watch_distributed(saves: Saves, module: Any) -> None:
             patches.SAVES.wrap(f"{module.__name__}:{name}")(save)
 
 
+def _watch_databases(saves: Saves, _: object) -> None:
+    from teson.common.journal import connections
+
+    @patches.SQLITE.wrap("sqlite3:connect")
+    def connect(plain: Original, database: Any, *args: Any, **keywords: Any) -> Any:
+        # A library's database, such as a tracker's, may serve other jobs too.
+        is_scripts = "-packages" not in sys._getframe(2).f_code.co_filename
+        if is_scripts and connections.path_of(database, args, keywords):
+            keywords["factory"] = connections.Connection
+        return plain(database, *args, **keywords)
+
+
 ADAPTERS = {
+    "sqlite3": _watch_databases,
     "safetensors.torch": _watch_safetensors,
     "torch.distributed.checkpoint.state_dict_saver": _watch_distributed,
 }

@@ -22,7 +22,8 @@ import teson
 from teson.common import file_events
 from teson.launch import Refusal, compat, current
 from teson.launch.integrations.files import write_atomically
-from teson.launch.runtime import settings, undo_log
+from teson.launch.runtime import settings
+from teson.launch.runtime.journals import first_blocks
 from teson.launch.state.census import Census
 from teson.launch.state.isolation import ItemIsolation, no_changes
 from teson.launch.state.model_index import ModelIndex
@@ -306,24 +307,24 @@ def only_known_classes_of_data_are_unpacked():
     assert built == [json.JSONDecoder], built
 
 
-def the_undo_log_bears_threads_and_ends_for_forks():
-    file_events.listen(undo_log.note)
-    log = pathlib.Path("notes/interrupted/block").absolute()
+def a_first_blocks_journal_bears_threads_and_ends_for_forks():
+    file_events.listen(lambda event: first_blocks.note(lambda _: False, event))
+    root = pathlib.Path("undo").absolute()
     files = [pathlib.Path(f"old{number}") for number in range(300)]
     for file in files:
         file.touch()
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as forks:
-        with undo_log.recording(log), ThreadPoolExecutor(8) as threads:
+        with first_blocks.recording(root, "block"), ThreadPoolExecutor(8) as threads:
             forks.submit(os.mkdir, "early").result()
-            assert os.listdir(log)
+            assert "early" in (root / "first.block/list").read_text()
             list(threads.map(os.remove, files))
         forks.submit(os.mkdir, "late").result()
-    assert not log.exists()
+    assert not (root / "first.block").exists()
 
 
 secrets_are_neither_settings_nor_state()
 only_known_classes_of_data_are_unpacked()
-the_undo_log_bears_threads_and_ends_for_forks()
+a_first_blocks_journal_bears_threads_and_ends_for_forks()
 the_loop_is_that_of_plain_pytorch()
 generators_that_the_script_neither_seeds_nor_uses_change_nothing()
 mistakes_are_named()

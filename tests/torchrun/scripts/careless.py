@@ -71,7 +71,7 @@ def die_if_due(step):
     if str(step) == os.environ.get("KILL") and is_last_rank and not Path("killed").exists():
         Path("killed").touch()
         if "NEIGHBOUR" in os.environ:
-            os.system("echo another experiment >> results.csv")
+            os.system("sh -c 'echo another experiment >> results.csv'")  # Tesón sees no name.
         os.kill(os.getpid(), signal.SIGKILL)
 
 

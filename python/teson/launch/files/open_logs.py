@@ -20,7 +20,9 @@ from functools import partial
 from typing import IO, Any, TextIO
 
 from teson.common.file_events import muted
+from teson.common.journal import open_files
 from teson.launch.compat import Original
+from teson.launch.runtime.journals.recording import unaligned
 
 from .interception import intercepting
 
@@ -53,6 +55,7 @@ class OpenLogs:
     def flush(self, is_repeating: bool) -> None:
         """Flushes the logs, so that a crash loses no line. `is_repeating` discards later writes."""
         self._silence.close()
+        open_files.flush()
         for log in logs_among(self._offsets):
             with suppress(OSError):  # The script will meet a full disk itself.
                 if self._offsets[log] is not None:  # Before `align`, a worker may still open it.
@@ -72,6 +75,8 @@ class OpenLogs:
     def align(self) -> list[str]:
         """Seeks to each log's end. Returns the names of logs where this worker overwrote text."""
         damaged = []
+        while unaligned:
+            open_files.streams.add(unaligned.pop())
         for log in logs_among(list(self._offsets)):
             flags = fcntl.fcntl(log, fcntl.F_GETFL)
             if log in reopened:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from teson.common.file_events import muted
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.launch.runtime.journals import rollback
 from teson.notices import NotChecked, Notice
 
 from . import landlock
@@ -30,6 +31,7 @@ class Confinement(NamedTuple):
     elsewhere: landlock.Access = landlock.Access.NOTHING
     is_repeat: bool = True  # whether another process runs the program freely
     is_active: Callable[[], bool] = lambda: True
+    on_denial: Callable[[], None] = lambda: None
 
 
 _confinements: list[Confinement] = []
@@ -113,6 +115,8 @@ class Programs:
                 self._warn_once("has started a program that failed. It may not change files here")
             elif not self._note_of(child.args).exists():
                 child.returncode = code = 0
+                for each in confinements:
+                    each.on_denial()
         return code
 
     def _note_of(self, command: object) -> Path:
@@ -120,6 +124,8 @@ class Programs:
 
     @muted()
     def _note(self, command: object, has_failed: bool) -> None:
+        if rollback.current:
+            rollback.current.end_program()
         with suppress(OSError):  # The script must not fail for want of a note.
             if has_failed:
                 self._failures.mkdir(parents=True, exist_ok=True)

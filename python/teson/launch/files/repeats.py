@@ -16,13 +16,14 @@ from __future__ import annotations
 import os
 import shutil
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import IO, Any
 
 from teson.common.file_events import muted
-from teson.launch import FilePath
+from teson.launch import FilePath, Refusal
 from teson.launch.compat import Original
+from teson.launch.runtime.call_site import caller
 
 from . import mappings, open_logs, private_copies
 from .interception import intercepting, paths_in
@@ -31,6 +32,8 @@ from .private_copies import PathRule
 # This dict has the path of each open file that may outlive the block that opened the file.
 _shared: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
 _rules: list[PathRule] = []
+_archives = weakref.WeakSet[IO[Any]]()  # the diverted files that one of these modules has opened
+_ARCHIVERS = "gzip", "bz2", "lzma", "zipfile", "tarfile"
 _WRITING = os.O_WRONLY | os.O_RDWR
 
 
@@ -73,6 +76,8 @@ def sparing(rule: PathRule, is_guarded: bool, is_final: bool = False) -> Iterato
             stream = original(file, mode, *others, **keywords)
         if is_diverted or is_guarded:
             share(stream, os.path.abspath(stream.name))
+        if is_diverted and not is_final and caller().f_globals["__name__"] in _ARCHIVERS:
+            _archives.add(stream)
         if is_diverted and "w" in mode and not is_guarded:
             open_logs.reopened.add(stream)
         return stream
@@ -143,7 +148,14 @@ def flush_shared() -> None:
 
 
 def create_shared() -> None:
-    """Creates the real files that only this worker has open, as one with the time in its name."""
+    """Creates the real files that only this worker has open, as one with the time in its name.
+
+    Raises Refusal for an open archive, whose index or compressor is in a dead process's memory."""
+    for name in (_shared[stream] for stream in _archives if not stream.closed):
+        raise Refusal(
+            f"the script holds '{name}' open across steps, and a new main process cannot continue "
+            'an archive. Open it with mode "a" for each write, and close it again'
+        )
     for stream, name in _shared.items():
         if not stream.closed and os.fstat(stream.fileno()).st_nlink == 0:
             os.makedirs(os.path.dirname(name), exist_ok=True)
@@ -151,12 +163,14 @@ def create_shared() -> None:
     redirect_shared(is_spared)
 
 
-def redirect_shared(rule: PathRule) -> None:
+def redirect_shared(
+    rule: PathRule, divert: Callable[[str, int], int] = private_copies.open_descriptor
+) -> None:
     """Diverts the open files that `rule` selects, and points all other open files at real files."""
     for stream, name in _shared.items():
         if not stream.closed and os.path.exists(name):
             stream.flush()
-            opener = private_copies.open_descriptor if rule(name) else os.open
+            opener = divert if rule(name) else os.open
             descriptor = opener(name, os.O_RDWR | os.O_APPEND)
             os.dup2(descriptor, stream.fileno(), inheritable=False)
             os.close(descriptor)

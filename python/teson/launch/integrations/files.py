@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from teson.launch import FilePath, current
-from teson.launch.runtime.rollback import STAGING
+from teson.launch.runtime.journals.recording import STAGING
 from teson.launch.state.values import is_data
 
 _TRAINED = re.compile(r"(model|optimizer|scheduler|scaler)[-.]|adapter_")

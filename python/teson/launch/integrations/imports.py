@@ -10,7 +10,18 @@ from typing import Any
 from teson.common.dependency import Original
 from teson.common.file_events import muted
 from teson.common.imports import AfterImport
-from teson.launch.compat import HTTPX, HTTPX2, PEFT, PRETRAINED, PYTHON, RANKS, TORCHDATA, URLLIB3
+from teson.launch.compat import (
+    HTTPX,
+    HTTPX2,
+    PEFT,
+    PRETRAINED,
+    PYARROW_WRITERS,
+    PYTHON,
+    RANKS,
+    TORCH_WRITERS,
+    TORCHDATA,
+    URLLIB3,
+)
 from teson.launch.state.secrets import note_response
 
 _SAVING = "transformers.pretrained.save_on_leader"
@@ -34,10 +45,12 @@ def adapt_writers(is_sharded: bool) -> None:
     hooks = {
         "h5py": adapter("hdf5.adapt"),
         "numpy": adapter("numpy.adapt"),
-        "pyarrow.parquet": adapter("parquet.adapt"),
         "safetensors.torch": adapter("safetensors.adapt", is_sharded),
         "sqlite3": adapter("sqlite.adapt"),
     }
+    for library in (PYARROW_WRITERS, TORCH_WRITERS):
+        for module in {owner.partition(":")[0] for owner in library.names}:
+            hooks[module] = adapter("native_writers.adapt", library, module)
     AfterImport(hooks)
 
 

@@ -20,7 +20,7 @@ from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import SPLIT_TORCH, TORCH, TORCH_SHARDED, Dependency, Original
 from teson.launch.files.native_writes import path_to_read, write_natively
 from teson.launch.main_process.guards import plain
-from teson.launch.runtime import lost_writes, process
+from teson.launch.runtime import process
 from teson.launch.state.values import tensor_bytes
 
 from .ranks import adapt_distributed
@@ -71,8 +71,7 @@ def _save(original: Original, obj: object, f: Any, *others: object, **keywords: 
     """Wraps `torch.save`. The parameters keep torch's names, since a script may pass keywords."""
 
     def write(file: object) -> None:
-        with lost_writes.saving(file):
-            original(plain(obj), file, *others, **keywords)
+        original(plain(obj), file, *others, **keywords)
 
     write_natively(f, write, lambda: tensor_bytes(obj))
 

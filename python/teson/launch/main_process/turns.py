@@ -15,6 +15,7 @@ from teson.launch.files.one_writer import writer
 from teson.launch.files.one_writer.diversion import Timing
 from teson.launch.runtime import notes, process
 from teson.launch.runtime.call_site import caller, location
+from teson.launch.runtime.journals import blocks
 
 if TYPE_CHECKING:
     from teson.launch.step.runner import StepRunner
@@ -196,6 +197,8 @@ def _on_leader(runner: StepRunner) -> Iterator[Turn]:
     The other workers wait in a broadcast that the leader enters after the block. If the leader
     dies, its successor broadcasts "pending", and runs the block itself."""
     outcome = runner.broadcast("pending")
+    journals = blocks.current
+    journal = journals.repeating(f"after.{journals.rounds}") if journals else nullcontext()
     while outcome == "pending" and not runner.workers.leads:
         outcome = runner.broadcast("pending")
     if outcome != "pending":
@@ -203,7 +206,8 @@ def _on_leader(runner: StepRunner) -> Iterator[Turn]:
         return
     outcome = "raised"
     try:
-        yield Turn.MAIN
+        with journal:
+            yield Turn.MAIN
         outcome = "done"
     finally:
         runner.broadcast(outcome)

@@ -18,10 +18,7 @@ from teson.program import LIBRARY
 _LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{LIBRARY.parent}/", "<")
 _ADAPTED = "teson torch transformers accelerate peft trl tqdm yaml dataclasses json".split()
 # These libraries change files on behalf of their callers.
-_OPENERS = frozenset(
-    """teson codecs collections gzip logging os pathlib shutil subprocess jsonlines numpy
-    pandas""".split()
-)
+_OPENERS = sys.stdlib_module_names | {"teson", "jsonlines", "numpy", "pandas"}
 
 
 def is_adapted(frame: FrameType) -> bool:

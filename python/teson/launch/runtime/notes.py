@@ -14,8 +14,10 @@ from contextlib import contextmanager, suppress
 from typing import IO, TypeVar
 
 from teson.common.replacing import replacing
+from teson.launch.runtime.journals import first_blocks
+from teson.launch.runtime.journals.recording import root_of
 
-from . import process, undo_log
+from . import process
 
 T = TypeVar("T")
 _POLL_SECONDS = 0.01  # A worker that only slept would count as hung.
@@ -49,17 +51,17 @@ def first(key: object) -> Iterator[bool]:
 
     If the first worker dies or raises an exception, another worker takes its place."""
     mark = path_of(key, per_session=True)
-    logs = mark.parents[1] / "interrupted"
+    root = root_of(str(mark.parents[1]))
     # An earlier session may have ended within a block.
-    agree("interrupted", lambda: list(map(undo_log.undo, logs.glob("*"))), per_session=True)
+    agree("interrupted", lambda: first_blocks.undo(root, "*"), per_session=True)
     if not (lock := _lock(mark)):
         yield False
         return
     _running.append(mark)
     try:
         with lock:
-            undo_log.undo(logs / mark.stem)
-            with undo_log.recording(logs / mark.stem):
+            first_blocks.undo(root, mark.stem)
+            with first_blocks.recording(root, mark.stem):
                 yield True
             mark.touch()
     finally:
@@ -100,7 +102,7 @@ def end_startup() -> None:
 
 def release_waiting() -> None:
     """Releases the workers that wait in `first`, since this worker is about to wait for them."""
-    undo_log.stop()
+    first_blocks.stop()
     while _running:
         with replacing(_running.pop(), is_shared=True) as mark:
             mark.write(b"early")

@@ -19,8 +19,9 @@ from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
-from teson.launch.runtime import block_journals, determinism, native, notes, rollback, settings
+from teson.launch.runtime import determinism, native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
+from teson.launch.runtime.journals import blocks, rollback
 from teson.launch.runtime.process import (
     Process,
     is_deterministic,
@@ -209,9 +210,9 @@ class Quorum(Workers):
     def go_live(self, rounds: int) -> None:
         """An actor's calls are repeated from its journal, which has its own rules for files."""
         if rollback.current and self.has_witnesses:
-            rollback.current.go_live(rounds)
-        if block_journals.current and not self._process.is_following:
-            block_journals.current.discard_all()
+            rollback.current.go_live(rounds, self.step + self.empty_steps)
+        if blocks.current and not self._process.is_following:
+            blocks.current.discard_all()
 
     def boundary(self, rounds: int) -> None:
         """The native side may save here, admit a replacement, or stop the run.
@@ -303,11 +304,12 @@ class Quorum(Workers):
 
     @contextmanager
     def guard_in_loop(self, place: str) -> Iterator[bool]:
-        journals = block_journals.current
+        journals = blocks.current
         if self._is_in_callback or not journals:
             yield self.leads
             return
-        key = hash_text(f"{place} {journals.next_block(self._rounds)}")
+        names = journals.next_block(self._rounds)
+        key = hash_text(f"{place} {names[0]}")
         self._barrier()
         has_led = self.leads
         self.has_leader = True
@@ -317,12 +319,12 @@ class Quorum(Workers):
             yield False
             return
         if self.leads and not has_led:
-            journals.take_back()
+            journals.take_back(*names)
             self._align_logs()
 
         has_raised = True
         try:
-            with journals.recording():
+            with journals.recording(names[0]):
                 yield self.leads
             has_raised = False
         finally:
@@ -330,7 +332,7 @@ class Quorum(Workers):
             if not any(self.of_shards(has_raised)):
                 self._logs.flush(self._is_repeated)
                 self._library.teson_script_leave_guard(key)
-                journals.discard_earlier()
+                journals.discard(but=names[0])
 
     def of_shards(self, value: T) -> list[T]:
         return self.sharding.group.barrier(value) if self.sharding else [value]
@@ -366,8 +368,8 @@ class Quorum(Workers):
         values = self._values()
         del self._round
         self._rounds += 1
-        if block_journals.current:
-            block_journals.current.discard()
+        if blocks.current:
+            blocks.current.end_round(self._rounds)
         self._refresh_status()
         self._announce_round()
         # `teson replay` stops here, before the script saves its results.
@@ -383,6 +385,8 @@ class Quorum(Workers):
         """Waits until all workers have ended the script, and exits the process."""
         self._barrier()
         self._name_appends()
+        if writer.current:
+            writer.current.end_writes()
         self._has_ended = True
         self._library.teson_script_end(_claims({"call": "the end of the script"}))
 
@@ -517,7 +521,7 @@ class Quorum(Workers):
         if is_copy:
             self._logs.flush(is_repeating=True)
         logs = without_logs(()) if is_copy else nullcontext()
-        with self._process.output.item(given.is_audit or is_copy), logs:
+        with self._process.output.item(given.is_audit or is_copy), logs, self._journal_of_round():
             result = self._round.compute(item)
         self._logs.flush(self._is_repeated)
         appends.current.end_stretch()  # No other worker has run this item.
@@ -529,6 +533,13 @@ class Quorum(Workers):
                 self._windows.note_peak()
         determinism.record()
         return UNREPEATABLE if given.is_audit and not determinism.has_repeatable_bits() else result
+
+    def _journal_of_round(self) -> AbstractContextManager[None]:
+        """The function of `job.once` runs again if the leader dies before the round has ended."""
+        is_once = self._round.kind == RoundKind.once and self._process.shard == 0
+        if is_once and blocks.current and self.has_witnesses and self._process.has_peers:
+            return blocks.current.repeating(f"once.{self._rounds}")
+        return nullcontext()
 
     @property
     def _is_repeated(self) -> bool:
@@ -612,7 +623,7 @@ class Quorum(Workers):
         if self.has_witnesses:
             self._witness.record(self.step, writes=self._process.shard == 0)
             if rollback.current and self._process.shard == 0:
-                rollback.current.begin(self._rounds)
+                rollback.current.begin(self._rounds, self.step + self.empty_steps)
         state = self._script.save() | {"sources": self._sources, "settings": self._settings}
         packed = ValueWriter(state, "the kept state", keeps_shards=True)
         if self.sharding:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from teson.common.audit_events import on_audit_event
-from teson.common.file_events import Change, FileEvent, holds_data, is_muted
+from teson.common.file_events import Change, FileEvent, holds_data, is_muted, is_open
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
 from teson.torchrun.files.mounts import mount_of
@@ -42,14 +42,6 @@ def is_binary(file: Path) -> bool:
         return False
     with contextlib.suppress(OSError), file.open("rb") as stream:
         return b"\0" in stream.read(1024)
-    return False
-
-
-def is_open(path: str) -> bool:
-    for descriptor in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{descriptor}") == path:
-                return True
     return False
 
 

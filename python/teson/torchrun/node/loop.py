@@ -20,7 +20,7 @@ from teson.common.script_copy import current_script
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import NO_PATTERN
-from teson.torchrun.files import appends
+from teson.torchrun.files import spans
 from teson.torchrun.messages import Topic
 from teson.torchrun.node.activity import Rest
 from teson.torchrun.node.checker import Checker
@@ -292,7 +292,7 @@ class Node:
             elif isinstance(message, messages.Created):
                 self._storage.note_created(message)
             elif isinstance(message, messages.Appended):
-                self._storage.thread.submit(appends.record, message)
+                self._storage.thread.submit(spans.record, message)
             elif isinstance(message, messages.Recorded):
                 self._storage.thread.submit(write_record, message)
             elif isinstance(message, messages.Accessed):

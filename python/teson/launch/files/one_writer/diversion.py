@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 from teson.common.file_events import holds_data, is_muted, muted
+from teson.common.journal.journal import Journal
 from teson.launch.compat import BZ2, Original
 
 from .. import repeats
 from ..interception import patching
 from ..unshared import UnsharedPaths
-from .earlier import EarlierFiles
 from .overlay import Overlay
 
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
@@ -41,7 +41,7 @@ class Diversion:
 
     Each wrapper gets the original function first, and keeps the original's parameter names."""
 
-    def __init__(self, unshared: UnsharedPaths, earlier: EarlierFiles) -> None:
+    def __init__(self, unshared: UnsharedPaths, earlier: Journal) -> None:
         self.overlay = Overlay(earlier)
         self.is_on = False
         self.timing = Timing.TOGETHER

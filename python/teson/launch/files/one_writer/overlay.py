@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from teson.common.kept_files import files_in
-
-from .earlier import EarlierFiles, Version
+from teson.common.journal.databases import connected, copy_database
+from teson.common.journal.journal import Journal, Kind, Version, take_back
+from teson.common.kept_files import KeptFiles, files_in
 
 # A copy that was too large to keep has these contents instead, which survive renames and copies.
 OMITTED = b"teson: this file was too large for a private copy\n"
@@ -40,7 +40,7 @@ class Overlay:
     All paths come from `resolve`. The caller must keep this class's own calls from being
     diverted."""
 
-    def __init__(self, earlier: EarlierFiles) -> None:
+    def __init__(self, earlier: Journal) -> None:
         self.earlier = earlier
         self.is_empty = True
         self._removed: set[str] = set()  # These paths hide real files, and real folders' contents.
@@ -106,10 +106,12 @@ class Overlay:
         versions = self.earlier.versions
         if not versions:
             return path
-        if any(versions.get(each) == Version(None) for each in lineage(path)):
+        if any(each in versions and versions[each].kind == Kind.MISSING for each in lineage(path)):
             return None
         copy = self.earlier.copy_of(path)
-        is_kept = versions[path].is_kept if path in versions else not os.path.lexists(path)
+        is_kept = (path in versions and versions[path].kind == Kind.KEPT) or not os.path.lexists(
+            path
+        )
         return copy if is_kept and os.path.lexists(copy) else path
 
     def has_changed(self, folder: str) -> bool:
@@ -143,7 +145,7 @@ class Overlay:
     def file_to_read(self, path: str) -> str:
         """Returns a file with the follower's appends, and without those of the main process."""
         found = self.locate(path)
-        size = self._size_before(path) if found == path else None
+        size = self._size_before(path, found)
         if path not in self._tails and size is None:
             return found
         joined = os.path.join(self._folder, os.urandom(8).hex())
@@ -155,10 +157,13 @@ class Overlay:
                 file.write(Path(self._tails[path]).read_bytes())
         return joined
 
-    def _size_before(self, path: str) -> int | None:
-        """Returns the size to which a real file that has only grown must be cut back."""
+    def _size_before(self, path: str, found: str) -> int | None:
+        """Returns the size to which the file that was `found` for `path` must be cut back."""
         version = self.earlier.versions.get(path)
-        return version.size if version and version.is_amended else None
+        if not version or found not in (path, version.copy):
+            return None
+        is_longer = version.kind == Kind.KEPT and os.lstat(found).st_size > version.size
+        return version.size if version.kind == Kind.GROWN or is_longer else None
 
     def file_to_append_to(self, path: str) -> str:
         if self.is_private(path) or not os.path.isfile(self.locate(path)):
@@ -200,34 +205,50 @@ class Overlay:
         self._removed.remove(path)
         self._sources[path] = real
 
-    def land(self) -> list[Path]:
-        """Makes the private files real, each atomically, and returns their paths.
+    def land(self, aside: KeptFiles) -> tuple[list[str], list[str]]:
+        """Makes the changes real, each file atomically.
 
-        No real file is removed or renamed."""
+        Returns the paths that have landed, and those that were too large for a private copy."""
+        landed: list[str] = []
+        omitted: list[str] = []
         if self.is_empty:
-            return []
-        landed = []
+            return landed, omitted
+        self._land_names(aside)
         root = self._copy_of("")
         for copy in files_in(root):
-            if is_omitted(str(copy)):
-                continue
             real = "/" / copy.relative_to(root)
+            if is_omitted(str(copy)):
+                omitted.append(str(real))
+                continue
             real.parent.mkdir(parents=True, exist_ok=True)
+            landed.append(str(real))
+            if str(real) in connected:
+                copy_database(str(copy), str(real))
+                continue
             unfinished = real.with_name(f".{real.name}.teson-partial")
             try:
                 shutil.copy(copy, unfinished, follow_symlinks=False)
                 unfinished.replace(real)
             finally:
                 unfinished.unlink(missing_ok=True)
-            landed.append(real)
         for path, tail in self._tails.items():
             with open(path, "ab") as file:
                 # The main process may have appended all, a part or nothing.
                 version = self.earlier.versions.get(path)
-                if version and (version.is_amended or version.size is None):
-                    file.truncate(version.size or 0)
+                if version and version.kind in (Kind.GROWN, Kind.MISSING):
+                    file.truncate(version.size)
                 file.write(Path(tail).read_bytes())
-        return landed
+        return landed, omitted
+
+    def _land_names(self, aside: KeptFiles) -> None:
+        """Repeats the renames and removals of the paths that the main process has not reached."""
+        for target, source in self._sources.items():
+            is_renamed = source in self._removed or source in self._sources
+            if is_renamed and source not in self.earlier.versions and os.path.lexists(source):
+                os.replace(source, target)
+        removed = self._removed - self.earlier.versions.keys()
+        gone = (path for path in removed if not os.path.isfile(self._copy_of(path)))
+        take_back(dict.fromkeys(gone, Version(Kind.MISSING)), aside)
 
     def private_folders(self) -> list[str]:
         """Returns the folders that only the follower has."""

@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 
 from teson.common.file_events import Change, FileEvent, muted
+from teson.common.journal import databases
 from teson.common.kept_files import files_in
 from teson.launch.runtime import notes
 from teson.launch.runtime.call_site import is_scripts_call
@@ -195,7 +196,7 @@ class UndivertedWrites:
                 self._reports[-1](path)
 
     def _is_undiverted(self, path: str) -> bool:
-        if path in self._known:
+        if path in self._known or path.rpartition("-")[0] in databases.connected:
             return False
         # A library that writes under a temporary name and renames leaves a whole file.
         return os.path.isfile(path) and not os.path.islink(path) and path not in self._unshared

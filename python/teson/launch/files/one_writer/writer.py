@@ -20,19 +20,26 @@ from typing import Any
 
 from teson.common import file_events
 from teson.common.file_events import is_muted, muted
-from teson.common.kept_files import KeptFiles
+from teson.common.journal import open_files
+from teson.common.journal.databases import copy_database
+from teson.common.journal.journal import Journal, release_links
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
-from teson.notices import NotChecked, Notice
+from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.launch.runtime.journals import lost_writes
+from teson.launch.runtime.journals.recording import new_aside, root_of
+from teson.launch.runtime.journals.unfinished import (
+    UnfinishedWrites,
+    call_at_close,
+    take_back_writes,
+)
+from teson.notices import NotChecked, Notice, accepts_changes
 
-from .. import mappings, programs, repeats
-from ..interception import intercepting
+from .. import mappings, private_copies, programs, repeats
 from ..unshared import UnsharedPaths
 from .diversion import Diversion, Timing
-from .earlier import EarlierFiles
 from .overlay import OMITTED, Overlay, is_omitted, lineage
 from .undiverted import UndivertedWrites
-from .unfinished import UnfinishedWrites, can_keep
 from .unguarded import UnguardedWrites
 
 # Eight followers then fill at most a quarter of the temporary folder with one file each.
@@ -46,9 +53,14 @@ class Writer:
         self._warn = warn
         self._has_peers = workers > 1
         self._unshared = UnsharedPaths(run_dir)
-        self._earlier = EarlierFiles(run_dir)
+        self.is_unshared = self._unshared.__contains__
+        self._root = root_of(run_dir)
+        # A follower that saw the main process's changes would skip work that seems done, or read
+        # a file that is half written. This journal shows it the files from before the blocks.
+        self._earlier = Journal(self._root / "stretch-0")
         self._diversion = Diversion(self._unshared, self._earlier)
-        self._unfinished = UnfinishedWrites(run_dir)
+        self._unfinished = UnfinishedWrites(self._root)
+        self._common: list[Callable[[], None]] = []  # These end the unguarded writes.
         self._unguarded = UnguardedWrites(run_dir, warn)
         self.undiverted = UndivertedWrites(run_dir, self._unshared, warn, workers)
         self.on_lost_write: Callable[[str], None] = lambda _: None
@@ -63,8 +75,13 @@ class Writer:
         self._has_written = False  # whether this stretch's blocks have changed a real file
         # The main process puts its position here, once the files up to there are complete.
         self._finished = Path(run_dir, "session_notes", "finished_block").absolute()
+        self._denied_program = ""  # where this stretch has started one that could not write
         self._dropped_folders: set[str] = set()
         self._arrays = weakref.WeakValueDictionary[int, Any]()  # privately mapped files, by id
+
+    def listen(self) -> None:
+        """Call this after all other journals have begun to listen."""
+        file_events.listen(self._keep, wants_details=True)
         file_events.listen(self._note)
 
     @contextmanager
@@ -100,7 +117,13 @@ class Writer:
         self, is_active: Callable[[], bool] = lambda: True
     ) -> AbstractContextManager[None]:
         """Surrounds a block whose programs may change files only on the main process."""
-        return programs.confined(programs.Confinement(self._unshared.writable, is_active=is_active))
+        return programs.confined(
+            programs.Confinement(self._unshared.writable, is_active=is_active, on_denial=self._deny)
+        )
+
+    def _deny(self) -> None:
+        if self._diversion.is_active and self._diversion.timing == Timing.TOGETHER:
+            self._denied_program = script_location()
 
     @contextmanager
     def _outermost(self) -> Iterator[ExitStack | None]:
@@ -119,7 +142,13 @@ class Writer:
     def _divert(self, is_on: bool) -> None:
         """Switches the diversion, also for the files that earlier blocks have left open."""
         self._diversion.is_on = is_on
-        repeats.redirect_shared(lambda path: is_on or repeats.is_spared(path))
+        repeats.redirect_shared(lambda path: is_on or repeats.is_spared(path), self._open_log)
+
+    def _open_log(self, path: str, flags: int) -> int:
+        """The lines that the main process is writing at the same time may have to land."""
+        if repeats.is_spared(path) or self._diversion.timing != Timing.TOGETHER:
+            return private_copies.open_descriptor(path, flags)
+        return os.open(self._diversion.overlay.file_to_append_to(path), flags | os.O_CREAT, 0o666)
 
     @contextmanager
     def in_round(self, rounds: int) -> Iterator[None]:
@@ -129,18 +158,27 @@ class Writer:
         was_on = self._diversion.is_on
         if was_on:
             self._divert(False)
-        self._unfinished.end_all()
+        self.end_writes()
         self._is_in_round = True
         with self.undiverted.ignoring():
             yield
         self._is_in_round = False
         self._unguarded.forget()
+        if self._leads and self._earlier.versions:
+            self._earlier.discard()
+        self._earlier = Journal(self._root / f"stretch-{rounds}")
         self.drop()
-        self._earlier.begin_stretch(rounds)
         self._position = (rounds, 0)
         self._has_written = False
+        self._denied_program = ""
         if was_on and self.is_in_block and not self._leads:
             self._divert(True)
+
+    def end_writes(self) -> None:
+        """Lets the files stand that are still open, such as logs."""
+        self._unfinished.end_all()
+        while self._common:
+            self._common.pop()()
 
     def set_leads(self, leads: bool, repeats_block: bool = False) -> None:
         """Takes the news of who leads. A new leader completes its predecessor's files.
@@ -155,17 +193,29 @@ class Writer:
     def _take_over(self, repeats_block: bool) -> None:
         """Half-written files are taken back first, so that this worker's copies land on top. The
         earlier versions go last, since landing needs their sizes."""
-        taken_back = self._unfinished.take_back()
+        taken_back = take_back_writes(self._root)
         repeats.flush_shared()
+        open_files.flush()
         self._earlier.refresh()
-        landed = [] if self._was_finished() else self._diversion.overlay.land()
-        for path in () if repeats_block else sorted(set(taken_back) - set(landed)):
-            outcome = "has its earlier contents" if path.exists() else "is missing"
+        lost = set() if repeats_block else set(taken_back)
+        if not self._was_finished():
+            if self._denied_program and not accepts_changes():
+                raise Refusal(
+                    "the main process has died in a block that all workers run, so the files of "
+                    f"the program at {self._denied_program} may be incomplete. Repeat the command, "
+                    "and start that program in job.once()"
+                )
+            landed, omitted = self._diversion.overlay.land(new_aside(self._root))
+            lost = lost.difference(landed).union(omitted)
+        for path in sorted(lost):
+            outcome = "has its earlier contents" if os.path.exists(path) else "is missing"
             text = f"the main process died while it wrote '{path}', so that file {outcome}"
             self._warn(NotChecked(text))
-            self.on_lost_write(str(path))
+            self.on_lost_write(path)
+        for folder in self._root.glob("stretch-*"):
+            Journal(folder).discard()
+        self._earlier = Journal(self._earlier.folder)
         self.drop()
-        self._earlier.discard()
         repeats.create_shared()
 
     def _count_block(self) -> None:
@@ -190,6 +240,7 @@ class Writer:
         """Deletes the overlay. Files that are still open or mapped go on as the real files."""
         overlay = self._diversion.overlay
         if overlay.is_empty and not self._arrays:
+            overlay.earlier = self._earlier
             return
         with muted():
             self._dropped_folders.update(overlay.private_folders())
@@ -205,12 +256,16 @@ class Writer:
         """Gives a `numpy.memmap` its real file when the overlay is dropped."""
         self._arrays[id(array)] = array
 
+    def _keep(self, event: file_events.FileEvent) -> None:
+        if self._is_followed and not self._is_in_round and event.path not in self._unshared:
+            self._has_written = True
+            self._earlier.keep(event)
+        release_links(self._root, event)
+
     def _note(self, event: file_events.FileEvent) -> None:
         """Is told of each change to a real file."""
         self._has_written |= self._notes_writes
         self.undiverted.note(event)
-        if self._is_followed and not self._is_in_round and event.path not in self._unshared:
-            self._earlier.note(event)
         is_unguarded = not (self.is_in_block or self._is_in_round)
         if is_unguarded and event.change == file_events.Change.WRITE:
             self._unguarded.note(event.path, rounds=self._position[0])
@@ -228,42 +283,42 @@ class Writer:
 
     @contextmanager
     def _noting_writes(self, is_repeated: bool) -> Iterator[None]:
-        def open_file(
-            original: Original, file: Any, mode: str = "r", *others: object, **keywords: object
-        ) -> object:
-            is_new_version = bool(set(mode) & set("wx")) and not keywords.get("opener")
-            if not (is_new_version and (path := self._path_to_note(file))):
-                return original(file, mode, *others, **keywords)
-            note = self._begin_write(path, is_truncated="w" in mode)
-            stream = original(file, mode, *others, **keywords)
-            self._unfinished.end_at_close(note, stream)
-            return stream
-
+        open_files.flush()
         self._notes_writes = True
         self._is_followed = is_repeated and self._has_peers
         try:
-            with intercepting(open_file):
-                yield
+            yield
         finally:
+            open_files.flush()
             self._notes_writes = self._is_followed = False
         self._unfinished.end_all()
 
-    def _begin_write(self, path: str, is_truncated: bool) -> KeptFiles:
-        keeps = is_truncated and can_keep(path)
-        if self._is_followed and not self._is_in_round:  # The next call may empty a large file.
-            with suppress(OSError):
-                self._earlier.keep(file_events.FileEvent(file_events.Change.WRITE, path))
-        return self._unfinished.begin(path, keeps)
+    def open_file(
+        self, original: Original, file: Any, mode: str = "r", *others: object, **keywords: object
+    ) -> object:
+        """Wraps `open`, for as long as the process lives."""
+        is_new_version = bool(set(mode) & set("wx")) and not keywords.get("opener")
+        end = self._begin_write(file) if is_new_version else None
+        stream = original(file, mode, *others, **keywords)
+        if end:
+            call_at_close(stream, end)
+        return stream
 
-    def _path_to_note(self, file: object) -> str | None:
-        if not (self._notes_writes and self._leads) or is_muted():
-            return None
-        if not isinstance(file, (str, bytes, os.PathLike)):
+    def _begin_write(self, file: object) -> Callable[[], None] | None:
+        """Prepares for a death in a write that no other worker may repeat. Returns its end."""
+        if is_muted() or not self._has_peers or not isinstance(file, (str, bytes, os.PathLike)):
             return None
         if not file_events.holds_data(os.path.abspath(os.fsdecode(file))):
             return None
         path = os.path.realpath(os.fsdecode(file))
-        return None if path in self._unshared else path
+        if path in self._unshared:
+            return None
+        if self._notes_writes and self._leads:
+            return self._unfinished.begin(path)
+        if self.is_in_block or self._is_in_round or not is_scripts_call():
+            return None
+        self._common.append(lost_writes.begin(path))
+        return self._common[-1]
 
     def diverts(self, file: object) -> bool:
         """Whether the running code's changes to this file go to the overlay."""
@@ -302,11 +357,30 @@ class Writer:
     @contextmanager
     def writing(self, file: object) -> Iterator[None]:
         """Surrounds native code that writes a real file."""
-        path = self._path_to_note(file)
-        note = self._begin_write(path, is_truncated=True) if path else None
+        end = self._begin_write(file)
         yield
-        if note:
-            self._unfinished.end(note)
+        if end:
+            end()
+
+    @muted()
+    def has_private(self, path: str) -> bool:
+        return self._diversion.overlay.is_private(path)
+
+    @muted()
+    def private_database(self, path: str) -> str | None:
+        """Returns the overlay's copy of a database that this worker `diverts`, if it may land."""
+        overlay = self._diversion.overlay
+        while self._diversion.timing == Timing.TOGETHER:
+            if overlay.is_private(path):
+                return overlay.place_for(path)
+            source = overlay.locate(path)
+            if os.path.exists(source):
+                copy_database(source, overlay.place_for(path))
+            if self._diversion.refresh():  # The main process may have changed it meanwhile.
+                Path(overlay.place_for(path)).unlink(missing_ok=True)
+            else:
+                return overlay.place_for(path)
+        return None
 
     def file_to_read(self, file: Any) -> Any:
         """Returns the path at which native code finds this worker's version of `file`."""

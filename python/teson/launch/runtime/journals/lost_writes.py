@@ -9,16 +9,16 @@ from __future__ import annotations
 import json
 import os
 import zipfile
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from teson.common.file_events import muted
+from teson.common.journal.databases import stamp_of
+from teson.common.journal.journal import name_of
+from teson.launch.runtime import notes
 
-from . import notes, process
-from .rollback import stamp_of
-
-_saved: set[str] = set()  # the files that this process has written with torch.save
+_written: set[str] = set()  # the files that this process has written without a guard
 
 
 def _list() -> Path:
@@ -44,37 +44,40 @@ def _running_saves() -> Path:
     return notes.path_of("running saves", per_session=False).with_suffix("")
 
 
-@contextmanager
-def saving(file: object) -> Iterator[None]:
-    """Surrounds a `torch.save`, and leaves a note if this worker dies in it."""
-    if not (process.current and process.current.has_peers and isinstance(file, (str, os.PathLike))):
-        yield
-        return
-    note = _running_saves() / os.urandom(8).hex()
-    _saved.add(path := os.path.realpath(file))
-    with muted(), suppress(OSError):  # The script's write must not fail for want of a note.
+@muted()
+def begin(path: str) -> Callable[[], None]:
+    """Call this before all workers write the same file, and its result after the write.
+
+    A file's note names the worker that has truncated it last, on whom the file then depends."""
+    note = _running_saves() / name_of(path)
+    text = os.fsencode(f"{path}\0{os.urandom(8).hex()}")
+    _written.add(path)
+    with suppress(OSError):  # The script's write must not fail for want of a note.
         note.parent.mkdir(parents=True, exist_ok=True)
-        note.write_bytes(os.fsencode(path))
-    try:
-        yield
-    finally:
-        with muted(), suppress(OSError):
-            note.unlink()
+        note.write_bytes(text)
+
+    @muted()
+    def end() -> None:
+        with suppress(OSError):
+            if note.read_bytes() == text:
+                note.unlink()
+
+    return end
 
 
-def damaged_saves() -> list[str]:
-    """Returns this worker's saves that another worker has truncated, and then died in.
+def damaged() -> list[str]:
+    """Returns this worker's files that another worker has truncated, and then died in.
 
-    Without a guard, all workers write the same file. Call this once they have ended the script."""
+    Call this once all workers have ended the script."""
     paths = set()
     for note in _running_saves().glob("*"):
         with suppress(OSError):
-            paths.add(os.fsdecode(note.read_bytes()))
-    return [os.path.relpath(path) for path in sorted(paths & _saved) if _is_damaged(path)]
+            paths.add(os.fsdecode(note.read_bytes()).partition("\0")[0])
+    return [os.path.relpath(path) for path in sorted(paths & _written) if _may_be_damaged(path)]
 
 
-def _is_damaged(path: str) -> bool:
-    """`torch.save` writes a ZIP archive, which has a checksum for each tensor."""
+def _may_be_damaged(path: str) -> bool:
+    """Only a ZIP archive, as `torch.save` writes one, can prove that it is whole."""
     try:
         with zipfile.ZipFile(path) as archive:
             return archive.testzip() is not None

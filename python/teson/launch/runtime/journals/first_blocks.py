@@ -45,7 +45,10 @@ def _undo(journal: Journal) -> None:
     with process.worker().output.aside():
         # The warning precedes the journal's deletion, since this worker may be about to be killed
         # too, as another shard of the dead worker's replica.
-        print("teson: a worker died in a block that the main process runs first. It runs again")
+        print(
+            "teson: a worker died in a block that the main process runs first or alone. The block "
+            "runs again, and the files of native code or of another program may be half written"
+        )
         if paths := take_back(versions, aside):
             print(f"teson: moved to '{aside.folder}':", ", ".join(paths[:_PATHS_SHOWN]))
     forbid_use(lost_in(versions))

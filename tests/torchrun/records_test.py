@@ -62,6 +62,7 @@ def words_in(case, name):
     [
         pytest.param([], [14, 17], marks=pytest.mark.slow),
         pytest.param([], [4], marks=pytest.mark.soak),
+        pytest.param([], [20], marks=pytest.mark.soak),
         pytest.param(TWO, [24], marks=pytest.mark.soak),
     ],
 )

@@ -257,8 +257,12 @@ class Appends:
         else:
             start = self._put_back(path, first, list(ranks.values()), at_start, aside)
         if start is None:
-            text = f"the restart would append to '{path}' again, and cannot take its earlier lines "
-            text += "back, since another process has written there too"
+            why = "" if first.appends else "it has no copy of that step, or "
+            text = (
+                f"the restart would append to '{path}' again, "
+                "and cannot take its earlier lines back, "
+                f"since {why}another process has written there too"
+            )
             is_table = len(ranks) == 1 and path not in open_paths()  # Many share an open log.
             if is_table and not job.resumed_step and job.options["resume-check"] == "stop":
                 self._link.stop_job(f"{text}. Remove this run's lines, and give --start-anew")

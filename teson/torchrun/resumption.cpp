@@ -12,9 +12,12 @@ void Resumption::begin_attempt(std::string label) {
   const bool may_have_saved =
       history_.newest_complete_save() == nullptr && choice_.paths.empty() && progress_->count() > 0;
   if (may_have_saved || !job_.saved.empty()) fallback_.on_new_checkpoint();
-  // A later session goes back only once the script has loaded that checkpoint, since the user may
-  // have changed the files.
-  if (!label_.empty() && history_.notes.unfinished_step > 0) fallback_.undo_last_save();
+  // Otherwise the job goes back only once the script has loaded that checkpoint. The user may have
+  // changed the files since the last session, and an error after a script's only save may recur
+  // without all the training.
+  if (history_.notes.unfinished_step > 0 && progress_->step() > 0 &&
+      (has_checkpoint() || !job_.own_error))
+    fallback_.undo_last_save();
   fallback_.begin_attempt();
   progress_.emplace(run_, job_, replica_, fallback_.has_given_way());
   label_ = std::move(label);
@@ -123,7 +126,10 @@ Sequel Resumption::repeat_code_after_save(std::int64_t resumed_step) {
   const std::int64_t step = history_.notes.unfinished_step;
   if (step == 0 || resumed_step != step || history_.steps.empty() || !progress_->must_be_sound())
     return {};
-  if (fallback_.undo_last_save()) return {.restart = "it goes back to an earlier state"};
+  // Only the user can tell whether that code is worth the whole training.
+  const bool would_repeat_all = progress_->count() == 0 && !has_checkpoint();
+  if (!would_repeat_all && fallback_.undo_last_save())
+    return {.restart = "it goes back to an earlier state"};
   return {.run_end = {{.reason = fmt::format(
                            "the restart would skip the code after the save of step {}, such as a "
                            "validation, and the checkpoint before it could not be brought back. To "

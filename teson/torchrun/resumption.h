@@ -67,6 +67,9 @@ class Resumption {
   Snapshots& snapshots() { return snapshots_; }
 
  private:
+  bool has_checkpoint() const {
+    return history_.newest_complete_save(Save::Content::state) != nullptr;
+  }
   Sequel repeat_code_after_save(std::int64_t resumed_step);
   void accept(const Landing& landing);
   void begin_new_run(const std::string& reason);

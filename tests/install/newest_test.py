@@ -180,12 +180,11 @@ def test_trl_survives_a_kill_under_launch(case, kind, shards):
 def test_a_library_resumes_under_torchrun(case, name, libraries):
     user = User(case, newest.with_libraries(*libraries) if libraries else newest.for_scripts())
     options = ["--resume={out/step_*}"] if name in ("fsdp", "accelerate") else []
-    variables = {"DS_ACCELERATOR": "cpu", "ZERO_STAGE": 2}
+    variables = {"DS_ACCELERATOR": "cpu", "ZERO_STAGE": 2, "EPOCHS": 4}
     script = [*TWO, LIBRARIES, name]
     said = user.job("torchrun", "run", *options, *script, "out", FAULTS="kill:14", **variables)
     assert f"from step 10 ({MATCHES}" in said, said
-    if name != "lightning":  # Its own resume need not be exact.
-        assert weights(said) == weights(user.run(*TORCHRUN, *script, "plain", **variables))
+    assert weights(said) == weights(user.run(*TORCHRUN, *script, "plain", **variables))
 
 
 @pytest.mark.skipif(not HAS_TORCHFT, reason="torchft has no build for this Python")

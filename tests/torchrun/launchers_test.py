@@ -107,5 +107,5 @@ def test_deepspeed_resumes_on_the_hosts_of_its_file(case, deepspeed):
 
 def test_the_ranks_that_lightning_starts_are_followed(case):
     words = ["--no-python", PYTHON, LIBRARIES, "lightning", "out"]
-    run = start(case, *words, FAULTS="kill:14", **needs("lightning"))
+    run = start(case, *words, FAULTS="kill:14", EPOCHS=4, **needs("lightning"))
     expect(run, 0, "on 2 ranks", f"from step 10 ({MATCHES}")

@@ -167,19 +167,14 @@ def test_torchtitan_saves_on_request_and_resumes_without_options(case):
 
 
 def test_lightning_resumes_without_options(case):
-    """Its own resume need not be exact, and then that must be said."""
+    """With max_steps, its own resume gets other data."""
     found = needs("lightning")
     script = [*TWO, LIBRARIES, "lightning"]
-    run = expect(
-        start(case, *script, "out", FAULTS="kill:14", **found), 0, f"from step 10 ({MATCHES}"
-    )
-    (saved,) = case.folder.rglob("*step=10.ckpt")
-    assert weights(run.text()) == weights(torchrun(case, *script, "by_hand", saved, **found))
-    plain = weights(torchrun(case, *script, "plain", **found))
-    assert (weights(run.text()) == plain) != ("the resume differs" in run.text()), run.text()
-    run = start(case, *script, "again", name="random", FAULTS="anytime:0", **found)
-    text = expect(run, 0, MATCHES).text()
-    assert weights(text) == plain or "differs" in text or "no repeated step" in text, text
+    run = start(case, *script, "out", FAULTS="kill:14", EPOCHS=4, **found)
+    expect(run, 0, f"from step 10 ({MATCHES}")
+    assert_same_weights(run, torchrun(case, *script, "plain", EPOCHS=4, **found))
+    run = start(case, *script, "again", name="by_steps", FAULTS="kill:14", **found)
+    expect(run, 1, "wrong resume: step 12 has other inputs")
 
 
 def test_trainer_saves_on_a_timer_and_when_preempted_and_resumes_without_options(case):
@@ -209,7 +204,7 @@ def test_mistakes_of_resuming_are_named(case):
         ("rank_0_optimizer", 1, "optimizer state on every rank"),
         ("rank_0_net", 1, "another rank did not"),
         ("half", 0, "rounded to 16 bits"),
-        ("no_buffer", 1, "wrong resume: a module of the class Sequential"),
+        ("no_buffer", 1, "wrong resume: a module of the class DistributedDataParallel"),
         ("no_position", 1, "wrong resume: step 11 has the data of step 1."),
         ("no_random", 0, "random numbers match up to step 13"),
     ]:

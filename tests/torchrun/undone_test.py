@@ -29,10 +29,11 @@ def stop_when_training_again(case, run):
 
 @pytest.mark.parametrize("options", [[], ["--max-restarts=4"], ["--no-python", PYTHON]])
 def test_a_repeated_exit_code_is_not_blamed_on_the_checkpoint(case, options):
-    expect(run_with(case, "exits", *options), 1, "3 attempts failed")
-    assert saved_step(case) == 30
-    run = expect(run_with(case, "exits", *options), 1, "3 attempts failed")
-    assert UNDOING not in run.text() and saved_step(case) == 30, run.text()
+    for session in range(2):  # The same command again must not blame it either.
+        run = expect(run_with(case, "exits", *options), 1, "3 attempts failed")
+        # A program's status may stand for a kill, after which the code is repeated.
+        repeats = session == 0 and "--no-python" in options
+        assert (UNDOING in run.text()) == repeats and saved_step(case) == 30, run.text()
 
 
 def test_a_crash_after_the_last_save_is_not_hidden_by_a_restart(case):

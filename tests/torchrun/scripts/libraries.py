@@ -178,9 +178,9 @@ def lightning():
 
     net = Module()
     options = {"accelerator": "cpu", "devices": 2, "enable_progress_bar": False}
-    Trainer(default_root_dir=out, max_steps=STEPS, **options).fit(
-        net, torch.utils.data.DataLoader(DATA, 4), ckpt_path=next(iter(checkpoint), None)
-    )
+    epochs = os.environ.get("EPOCHS")
+    options |= {"max_epochs": int(epochs)} if epochs else {"max_steps": STEPS}
+    Trainer(default_root_dir=out, **options).fit(net, torch.utils.data.DataLoader(DATA, 4))
     return net
 
 

@@ -141,6 +141,8 @@ class Appends:
         if stream.readable() or not stat.S_ISREG(status.st_mode) or not status.st_nlink:
             return False
         self._logs[stream] = _Log(_path_of(descriptor), os.O_WRONLY | flags & os.O_APPEND)
+        if isinstance(stream, io.TextIOWrapper):  # main_process/common_lines.py would see it too.
+            vars(stream.buffer).pop("write", None)
         unguarded_appends.current.forget(self._logs[stream].path)
         return True
 

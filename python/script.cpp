@@ -10,6 +10,7 @@
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "python/engines/hooks_pass.h"
 #include "python/engines/script_gpu_arrays.h"
@@ -52,6 +53,7 @@ struct TesonStanding {
   std::int64_t step, empty_steps;
   std::uint64_t incarnation;
   bool leads, follows, rehearses;
+  teson::job::StepRange profiled;
 };
 
 namespace teson::python {
@@ -278,6 +280,15 @@ TESON_EXPORT void teson_script_end(const char* claims) {
   script().or_exit([=]() -> Result<void> { return fail(script().rank.rounds().end(claims)); });
 }
 
+/// Comes before teson_script_fail, for an exception that no host would cause.
+TESON_EXPORT void teson_script_raised(const char* message) {
+  script().rank.report_exception(message);
+}
+
+TESON_EXPORT bool teson_script_begins_branch() {
+  return script().rank.begins_branch();
+}
+
 /// `is_mistake`: another try would not help.
 TESON_EXPORT void teson_script_fail(const char* message, bool is_mistake) {
   script().exit({is_mistake ? ErrorKind::invalid : ErrorKind::failed, message});
@@ -290,9 +301,13 @@ TESON_EXPORT void teson_script_note(const char* text) {
 
 TESON_EXPORT void teson_script_standing(TesonStanding* standing) {
   worker::ScriptRank& rank = script().rank;
-  *standing = {
-      rank.step(),           rank.empty_steps(),           rank.rounds().incarnation(),
-      rank.rounds().leads(), rank.rounds().is_following(), rank.rounds().stopped().has_value()};
+  *standing = {rank.step(),
+               rank.empty_steps(),
+               rank.rounds().incarnation(),
+               rank.rounds().leads(),
+               rank.rounds().is_following(),
+               rank.rounds().stopped().has_value(),
+               rank.steps_to_profile()};
 }
 
 TESON_EXPORT void teson_script_answer(const char* bytes, std::size_t size) {
@@ -327,6 +342,19 @@ TESON_EXPORT void teson_script_print(const std::uint64_t* place, bool is_error, 
 /// Counts as activity of a worker that waits for a server. Threads: any.
 TESON_EXPORT void teson_script_still_waiting() {
   ++script().waits;
+}
+
+/// `names`: JSON with the "texts", "tracks", "timeline" and "notes" of a profile::Recording.
+TESON_EXPORT void teson_script_profiled(std::int64_t step, const char* names,
+                                        const profile::Span* spans, std::size_t count) {
+  const auto json = nlohmann::json::parse(names);
+  profile::Recording recording;
+  json.at("texts").get_to(recording.texts);
+  json.at("tracks").get_to(recording.tracks);
+  json.at("timeline").get_to(recording.timeline);
+  json.at("notes").get_to(recording.notes);
+  recording.spans.assign(spans, spans + count);
+  script().rank.report_profile(step, std::move(recording));
 }
 
 /// The arguments are fields of job::ServiceReport.

@@ -66,6 +66,8 @@ void add_doctor(Commands& commands);
 void add_worker(Commands& commands);
 void add_ps(Commands& commands);
 void add_stacks(Commands& commands);
+void add_profile(Commands& commands);
+void add_save(Commands& commands);
 void add_scale(Commands& commands);
 void add_drain(Commands& commands);
 void add_logs(Commands& commands);

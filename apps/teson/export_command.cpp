@@ -10,11 +10,12 @@
 #include "teson/base/contains.h"
 #include "teson/base/enum_value.h"
 #include "teson/base/file_exists.h"
+#include "teson/base/url.h"
 #include "teson/controller/session/signals.h"
+#include "teson/controller/storage/named_checkpoints.h"
 #include "teson/data/installed_python.h"
 #include "teson/hosts/programs.h"
 #include "teson/job/run_folder.h"
-#include "teson/job/serves_calls.h"
 #include "teson/weights/export.h"
 
 namespace teson::apps {
@@ -27,6 +28,7 @@ struct ExportArguments {
   std::string attribute;
   std::string type = "fp32";
   bool merge = false;
+  bool weights_only = false;
 };
 
 // For a Qwen 2, AutoTokenizer splits text by Qwen's pattern, whatever tokenizer.json says.
@@ -57,28 +59,36 @@ Result<void> write_model(const ExportArguments& arguments, const std::stop_token
   return {};
 }
 
-bool is_actors_run(const std::filesystem::path& folder) {
-  const auto config = job::load_config(job::RunPaths{folder}.config());
-  return config && job::serves_calls(*config);
-}
-
-// The model is a run, or lies in its folder `saved` or `checkpoints`.
-bool is_of_actor(const ExportArguments& arguments) {
-  const std::filesystem::path model = arguments.model;
-  return !arguments.attribute.empty() || is_actors_run(model) || is_actors_run(model / "../..");
-}
-
-/// Returns only on failure. Only Python reads an actor's state.
-Result<void> exec_actor_export(const ExportArguments& arguments) {
-  std::vector<std::string> command = data::python_command("teson.launch.serving.export");
-  command.insert(command.end(), {arguments.model, arguments.folder, arguments.attribute,
-                                 arguments.type, arguments.merge ? "merge" : ""});
+/// Returns only on failure. Only Python reads the state of a script or an actor.
+Result<void> exec_script_export(const ExportArguments& arguments,
+                                const cluster::FoundCheckpoint& found) {
+  if (is_url(found.entry.path))
+    return fail(ErrorKind::invalid, "a script's checkpoint in a bucket must be downloaded first");
+  std::vector<std::string> command = data::python_command("teson.launch.export.command");
+  command.insert(command.end(),
+                 {found.entry.path, arguments.folder, arguments.attribute, arguments.type,
+                  arguments.merge ? "merge" : "", arguments.weights_only ? "weights" : ""});
   const Error error = exec_program(command);
   return fail(error.kind, error.message + "; TESON_PYTHON names another Python");
 }
 
-int run_export(const ExportArguments& arguments) {
-  if (is_of_actor(arguments)) return status_of(exec_actor_export(arguments));
+bool is_scripts_run(const std::filesystem::path& folder) {
+  const auto config = job::load_config(job::RunPaths{folder}.config());
+  return config && job::is_script(*config);
+}
+
+int run_export(ExportArguments arguments) {
+  const auto found = cluster::find_checkpoint(arguments.model);
+  if (found && job::is_script(found->config))
+    return status_of(exec_script_export(arguments, *found));
+  // ModelSource takes further forms, and passes over a damaged checkpoint of a run.
+  const std::string& model = arguments.model;
+  const bool has_selector = !is_url(model) && !file_exists(model) && contains(model, ':');
+  if (!found && (has_selector || is_scripts_run(model) || !arguments.attribute.empty()))
+    return report(found.error());
+  if (!arguments.attribute.empty())
+    return report({ErrorKind::invalid, "--attribute: this run has only one model; leave it out"});
+  if (has_selector) arguments.model = found->entry.path;
   std::stop_source interrupted;
   const cluster::Signals signals([&](int) { interrupted.request_stop(); });
   const auto done = write_model(arguments, interrupted.get_token());
@@ -89,11 +99,14 @@ int run_export(const ExportArguments& arguments) {
 }  // namespace
 
 void add_export(Commands& commands) {
-  auto [command, arguments] =
-      commands.add("export", "Export a model in Hugging Face format (safetensors)", run_export);
+  auto [command, arguments] = commands.add(
+      "export",
+      "Export a model in Hugging Face format (safetensors), and a script's optimizer and scheduler",
+      run_export);
   command
       ->add_option("model", arguments->model,
-                   "Run directory (uses its latest checkpoint), RUN/best, checkpoint or bucket URL")
+                   "Run directory (uses its latest checkpoint), RUN:STEP, RUN:NAME, RUN/best, "
+                   "checkpoint or bucket URL")
       ->required();
   command->add_option("folder", arguments->folder, "Output directory to create")->required();
   command->add_option("--type", arguments->type, "Weight dtype: fp32, fp16 or bf16")
@@ -107,7 +120,9 @@ void add_export(Commands& commands) {
       "--merge", arguments->merge,
       "Merge a LoRA run's adapters into its base model, instead of writing them alone");
   command->add_option("--attribute", arguments->attribute,
-                      "Which module of a replicated actor, if it trains several, such as policy");
+                      "Which module of a script or an actor, if it trains several, such as policy");
+  command->add_flag("--weights-only", arguments->weights_only,
+                    "Leave out the optimizer, scheduler and Trainer state of a script or an actor");
   add_prepared_folder(*command, arguments->data);
 }
 

@@ -39,7 +39,7 @@ struct LaunchArguments : SessionArguments {
   std::optional<int> replicas, shards, context_parallel, tensor_parallel, expert_parallel, lanes;
   bool is_module = false;
   bool check = false;
-  bool accepts_changes = false;
+  bool debug = false;
   bool is_in_order = false;
   bool is_nondeterministic = false;
 };
@@ -49,9 +49,10 @@ Result<void> check_command(const std::vector<std::string>& command, bool is_modu
     return fail(ErrorKind::invalid, "expected a script: teson launch [OPTIONS] SCRIPT [ARGS...]");
   const std::string& script = command.front();
   if (script.starts_with("--nproc") || script.starts_with("--num_processes")) {
-    return fail(ErrorKind::invalid,
-                "give --replicas N for N workers, and also --lanes N for the global batch that a "
-                "Trainer has on N processes");
+    return fail(
+        ErrorKind::invalid,
+        "give --replicas N for N workers, and also --torchrun-ranks N for the global batch that a "
+        "Trainer has on N processes");
   }
   if (script.starts_with('-')) {
     return fail(ErrorKind::invalid,
@@ -148,7 +149,8 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   TESON_TRY_VOID(check_command(command, arguments.is_module));
   if (std::ranges::any_of(arguments.overrides,
                           [](auto& set) { return set.starts_with("script."); }))
-    return fail(ErrorKind::invalid, "--set script.*: name the script itself, and give --lanes");
+    return fail(ErrorKind::invalid,
+                "--set script.*: name the script itself, and give --torchrun-ranks");
   if (const auto gpus = static_cast<unsigned>(arguments.session.hosts.gpus_per_node);
       !arguments.replicas && std::has_single_bit(gpus) && asks_for_sharding(command)) {
     const int degree = arguments.context_parallel.value_or(arguments.tensor_parallel.value_or(1));
@@ -174,8 +176,6 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
   if (arguments.lanes) options.emplace_back("lanes=given");
   if (arguments.session.hosts.are_borrowed) options.emplace_back(job::serves_calls_option);
   if (!options.empty()) arguments.overrides.push_back("script.options=" + job::toml_value(options));
-  if (arguments.accepts_changes)
-    arguments.session.hosts.variables.emplace_back("TESON_ACCEPT_CHANGES=1");
   if (arguments.check) arguments.session.hosts.variables.emplace_back("TESON_DETERMINISTIC=1");
   if (arguments.is_in_order) arguments.session.hosts.variables.emplace_back("TESON_IN_ORDER=1");
   settle(arguments);
@@ -220,6 +220,10 @@ Result<void> print_peak_memory(const job::Config& config) {
 
 Result<int> launch(LaunchArguments& arguments) {
   TESON_TRY(const auto config, script_job(arguments, arguments.parser->remaining()));
+  if (arguments.debug) {
+    TESON_TRY(const auto folder, cluster::prepare_debugging(config, arguments.session));
+    return fail(cluster::exec_debugging(folder));
+  }
   const cluster::SessionOptions& options = arguments.session;
   if (arguments.check) return cluster::check_script(config, options);
   TESON_TRY(const auto status, cluster::run_session(config, options));
@@ -229,27 +233,18 @@ Result<int> launch(LaunchArguments& arguments) {
   return status;
 }
 
-}  // namespace
-
-void add_launch(Commands& commands) {
-  auto [command, arguments] =
-      commands.add("launch",
-                   "Run your own training script so that a failure loses no step: teson launch "
-                   "[OPTIONS] SCRIPT [ARGS...]. Rerun the command to resume",
-                   launch);
-  arguments->parser = command;
-  command->prefix_command();  // the script's arguments must reach it as they are
-  command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
+void add_layout(CLI::App* command, LaunchArguments* arguments) {
   command
       ->add_option("--replicas", arguments->replicas,
                    "Copies of the model, which share each step's microbatches; default: 1, or as "
                    "many as fill the nodes or requested GPUs. A new run's batch can grow with "
-                   "them: see --lanes")
+                   "them: see --torchrun-ranks")
       ->check(number_from(1, 1024));
   command
-      ->add_option("--shards", arguments->shards,
-                   "Workers in each replica, a power of two. They shard its parameters, gradients "
-                   "and optimizer state (FSDP). A new run's batch can grow with them: see --lanes")
+      ->add_option(
+          "--shards", arguments->shards,
+          "Workers in each replica, a power of two. They shard its parameters, gradients "
+          "and optimizer state (FSDP). A new run's batch can grow with them: see --torchrun-ranks")
       ->check(number_from(1, 1024));
   command
       ->add_option("--context-parallel", arguments->context_parallel,
@@ -268,36 +263,55 @@ void add_launch(Commands& commands) {
           "result does not depend on it")
       ->check(number_from(1, 1024));
   command
-      ->add_option("--lanes", arguments->lanes,
+      ->add_option("--torchrun-ranks", arguments->lanes,
                    "Give a Trainer the global batch that it has under torchrun with this many "
                    "processes, by multiplying its gradient accumulation steps; default: 1, or a "
                    "new run's workers if it has fewer microbatches")
       ->check(number_from(1, 1 << 16));
+}
+
+}  // namespace
+
+void add_launch(Commands& commands) {
+  auto [command, arguments] =
+      commands.add("launch",
+                   "Run your own training script so that a failure loses no step: teson launch "
+                   "[OPTIONS] SCRIPT [ARGS...]. Rerun the command to resume",
+                   launch);
+  arguments->parser = command;
+  command->prefix_command();  // the script's arguments must reach it as they are
+  command->add_flag("-m,--module", arguments->is_module, "SCRIPT is a module, as with python -m");
+  add_layout(command, arguments);
   add_session_options(*command, *arguments);
-  command->get_option("--steps")->description("Checkpoint and stop after this step");
+  command->add_option("--stop-at", arguments->steps, "Checkpoint and stop after this step")
+      ->type_name("STEP")
+      ->check(number_from<std::int64_t>(1, 1'000'000'000'000));
+  // These are other spellings, which the manual does not teach.
+  command->get_option("--steps")->group("");
+  command->add_option("--lanes", arguments->lanes)->check(number_from(1, 1 << 16))->group("");
   command->get_option("--dry-run")
       ->description(
           "Check the job, print what would be submitted or started, and estimate a worker's peak "
           "GPU memory by running the script's first microbatch on fake tensors");
-  command->get_option("--rewind")
-      ->description(
-          "Continue from this checkpoint. Later steps are moved aside. The same command again only "
-          "resumes");
   for (const char* list : {"--hosts", "--limits"})
     command->get_option(list)->allow_extra_args(false);
   command
       ->add_flag("--check", arguments->check,
-                 "Run the first steps (--steps, default 8) on one worker, under plain python and "
+                 "Run the first steps (--stop-at, default 8) on one worker, under plain python and "
                  "with a restart, and compare "
                  "the results")
-      ->excludes("--nodes", "--hosts", "--on", "--dry-run", "--rewind", "--time");
+      ->excludes("--nodes", "--hosts", "--on", "--dry-run", "--rewind", "--start-from", "--time");
   command
       ->add_flag("--no-deterministic", arguments->is_nondeterministic,
                  "Allow any kernel. No step is lost, but audits and repeatable bits are off")
       ->excludes("--check", "--deterministic");
-  command->add_flag("--accept-changes", arguments->accepts_changes,
-                    "Resume with the script's present settings and code, although they differ "
-                    "from the run's");
+  command
+      ->add_flag(
+          "--debug", arguments->debug,
+          "Run the script in this one process, from the checkpoint at which it would resume, "
+          "so that breakpoint() works and an exception stops in pdb. Saves nothing")
+      ->excludes("--check", "--inject", "--time", "--on", "--dry-run");
+  add_profiling(*command, arguments->session);
   command->add_flag("--in-order", arguments->is_in_order,
                     "Let every worker compute all microbatches, in order. That is exact even if "
                     "they depend on each other, but no faster than one worker");

@@ -47,7 +47,8 @@ constexpr std::pair<const char*, const char*> headings[] = {
     {"Restarts",
      "--max-restarts --resume --resume-check --check --hang-timeout --protect-files --snapshots "},
     {"The run",
-     "--run-dir --steps --time --start-anew --same-run --rewind --accept-changes --set --env "},
+     "--run-dir --steps --stop-at --time --start-anew --same-run --start-from --rewind "
+     "--accept-changes --set --env "},
     {"Nodes",
      "--nnodes --nproc-per-node --nodes --min-nodes --gpus-per-node --spares --hosts --listen "
      "--interface --sbatch --container --from-here --encrypt --health --dry-run "
@@ -90,6 +91,8 @@ void complete_help(CLI::App& app) {
            "doctor /shared/runs",
            "ps runs/job --watch",
            "stacks runs/job",
+           "profile runs/job",
+           "save runs/job before-decay",
            "scale runs/job --replicas 4",
            "drain runs/job n2",
            "logs runs/job --rank 0 --follow",
@@ -101,6 +104,44 @@ void complete_help(CLI::App& app) {
        })
     app.get_subcommand(example.substr(0, example.find(' ')))
         ->footer("Example:\n  teson " + example);
+}
+
+void add_commands(apps::Commands& commands) {
+  CLI::App& app = commands.app;
+  // A command inherits the group, its heading in --help.
+  app.group("Training");
+  apps::add_torchrun(commands);
+  apps::add_launch(commands);
+  apps::add_train(commands);
+  app.group("Around teson train");
+  apps::add_init(commands);
+  apps::add_generate(commands);
+  apps::add_graph(commands);
+  apps::add_plan(commands);
+  apps::add_prepare(commands);
+  apps::add_config(commands);
+  app.group("Hosts and actors");
+  apps::add_run(commands);
+  apps::add_lighthouse(commands);
+  apps::add_host(commands);
+  apps::add_health(commands);
+  apps::add_devices(commands);
+  apps::add_doctor(commands);
+  app.group("Operating a run");
+  apps::add_ps(commands);
+  apps::add_stacks(commands);
+  apps::add_profile(commands);
+  apps::add_save(commands);
+  apps::add_export(commands);
+  apps::add_scale(commands);
+  apps::add_drain(commands);
+  apps::add_logs(commands);
+  apps::add_trace(commands);
+  apps::add_report(commands);
+  apps::add_replay(commands);
+  apps::add_diff(commands);
+  apps::add_simulate(commands);
+  apps::add_worker(commands);
 }
 
 int run(int argc, char** argv) {
@@ -121,38 +162,7 @@ int run(int argc, char** argv) {
       [&] { log_start("teson", verbose ? LogLevel::info : LogLevel::warning); });
 
   apps::Commands commands{app};
-  // A command inherits the group, its heading in --help.
-  app.group("Training");
-  apps::add_torchrun(commands);
-  apps::add_launch(commands);
-  apps::add_train(commands);
-  app.group("Around teson train");
-  apps::add_init(commands);
-  apps::add_generate(commands);
-  apps::add_export(commands);
-  apps::add_graph(commands);
-  apps::add_plan(commands);
-  apps::add_prepare(commands);
-  apps::add_config(commands);
-  app.group("Hosts and actors");
-  apps::add_run(commands);
-  apps::add_lighthouse(commands);
-  apps::add_host(commands);
-  apps::add_health(commands);
-  apps::add_devices(commands);
-  apps::add_doctor(commands);
-  app.group("Operating a run");
-  apps::add_ps(commands);
-  apps::add_stacks(commands);
-  apps::add_scale(commands);
-  apps::add_drain(commands);
-  apps::add_logs(commands);
-  apps::add_trace(commands);
-  apps::add_report(commands);
-  apps::add_replay(commands);
-  apps::add_diff(commands);
-  apps::add_simulate(commands);
-  apps::add_worker(commands);
+  add_commands(commands);
   complete_help(app);
   if (is_unknown_command(app, argc, argv)) return apps::ExitStatus::user_error;
   try {

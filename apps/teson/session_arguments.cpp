@@ -19,7 +19,7 @@
 namespace teson::apps {
 namespace {
 
-void add_rewind(CLI::App& command, cluster::SessionOptions& session) {
+void add_starts(CLI::App& command, cluster::SessionOptions& session) {
   const auto take = [&session](const std::string& text) {
     const auto step = parse_number<std::int64_t>(text);
     if (text != "latest" && step.value_or(0) < 1)
@@ -30,10 +30,23 @@ void add_rewind(CLI::App& command, cluster::SessionOptions& session) {
   command
       .add_option_function<std::string>(
           "--rewind", take,
-          "Continue from this checkpoint, and accept changes to [optimizer] and data.skip_batches. "
-          "Later steps are moved aside. The same command again only resumes")
-      ->type_name("STEP|latest")
+          "Take this run back to a checkpoint, and continue from there. Later steps are moved "
+          "aside. The same command again only resumes")
+      ->type_name("STEP")
       ->excludes("--start-anew");
+  command
+      .add_option("--start-from", session.start_from,
+                  "Begin this run as a branch of another, with the weights, optimizer and place in "
+                  "the data of its newest, numbered or named checkpoint, and with this command's "
+                  "settings. The same command again only resumes")
+      ->type_name("RUN[:STEP|:NAME]")
+      ->excludes("--start-anew");
+  command.add_flag_callback(
+      "--accept-changes",
+      [&session] {
+        session.hosts.variables.push_back(fmt::format("{}=1", cluster::accept_changes_variable));
+      },
+      "Resume with this command's settings and code, although they differ from the run's");
 }
 
 void add_machines(CLI::App& command, SessionArguments& arguments) {
@@ -161,7 +174,7 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
   command.add_flag("--start-anew", arguments.session.start_anew,
                    "Begin a new run, and move the run directory's contents to previous-N/. Files "
                    "that a script has saved elsewhere stay, and it may still load them");
-  add_rewind(command, arguments.session);
+  add_starts(command, arguments.session);
   command.add_flag_callback(
       "--deterministic",
       [&arguments] { arguments.session.hosts.variables.emplace_back("TESON_DETERMINISTIC=1"); },
@@ -175,6 +188,30 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
           "bitflip, miscompute. Repeatable")
       ->take_all()
       ->allow_extra_args(false);
+}
+
+void add_profiling(CLI::App& command, cluster::SessionOptions& session) {
+  const auto take_flag = [&session] {
+    if (!session.profile) session.profile.emplace();
+  };
+  const auto take_steps = [&session](const std::string& text) {
+    const auto steps = cluster::parse_step_range(text);
+    if (!steps) throw CLI::ValidationError("--profile-steps", steps.error().message);
+    session.profile = cluster::ProfileWanted{*steps};
+  };
+  command
+      .add_flag_callback("--profile", take_flag,
+                         "Record three steps of all workers as a Perfetto trace, RUN/profile.json, "
+                         "and print where the time goes")
+      ->check([](const std::string& value) {
+        return value == "true" ? "" : "it takes no value; use --profile-steps FIRST[-LAST]";
+      })
+      ->excludes("--debug");
+  command
+      .add_option_function<std::string>("--profile-steps", take_steps,
+                                        "Profile these steps instead, such as 50-54")
+      ->type_name("FIRST[-LAST]")
+      ->excludes("--debug");
 }
 
 std::string default_name(const std::string& script, bool is_module) {

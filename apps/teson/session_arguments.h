@@ -21,6 +21,9 @@ struct SessionArguments {
 
 void add_session_options(CLI::App& command, SessionArguments& arguments);
 
+/// Adds --profile and --profile-steps, after --debug.
+void add_profiling(CLI::App& command, cluster::SessionOptions& session);
+
 /// Adds --env. `receivers` completes "Set a variable for".
 void add_env_option(CLI::App& command, std::vector<std::string>& variables,
                     const std::string& receivers);

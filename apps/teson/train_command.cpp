@@ -52,30 +52,6 @@ void add_debugging(CLI::App& command, TrainArguments& arguments) {
   command.add_flag("--debug-folder", arguments.debug_folder)->group("");
 }
 
-void add_profiling(CLI::App& command, cluster::SessionOptions& session) {
-  const auto take_flag = [&session] {
-    if (!session.profile) session.profile.emplace();
-  };
-  const auto take_steps = [&session](const std::string& text) {
-    const auto steps = cluster::parse_step_range(text);
-    if (!steps) throw CLI::ValidationError("--profile-steps", steps.error().message);
-    session.profile = cluster::ProfileWanted{*steps};
-  };
-  command
-      .add_flag_callback("--profile", take_flag,
-                         "Record three steps of all workers as a Perfetto trace, RUN/profile.json, "
-                         "and print where the time goes")
-      ->check([](const std::string& value) {
-        return value == "true" ? "" : "it takes no value; use --profile-steps FIRST[-LAST]";
-      })
-      ->excludes("--debug");
-  command
-      .add_option_function<std::string>("--profile-steps", take_steps,
-                                        "Profile these steps instead, such as 50-54")
-      ->type_name("FIRST[-LAST]")
-      ->excludes("--debug");
-}
-
 }  // namespace
 
 void add_train(Commands& commands) {

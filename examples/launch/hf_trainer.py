@@ -1,6 +1,6 @@
 """An ordinary Trainer script that teaches a tiny Llama to count. It downloads nothing.
 
-teson launch --replicas 2 --lanes 2 hf_trainer.py
+teson launch --replicas 2 --torchrun-ranks 2 hf_trainer.py
 """
 
 import torch

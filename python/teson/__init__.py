@@ -80,6 +80,8 @@ def train(
     pipeline_parallel: int | None = None,
     inject: str | Sequence[str] | None = None,
     expert_parallel: int | None = None,
+    start_from: _Path | None = None,
+    accept_changes: bool = False,
 ) -> dict[str, Any]:
     """Trains a model in worker processes, and returns the run's summary.json as a dictionary.
 
@@ -114,7 +116,9 @@ def train(
         nodes, hosts: As `teson train --nodes` and `--hosts`.
         run_dir: The run's folder. An earlier run in it is resumed, or with `start_anew` moved aside.
         on_step: Called with each line of metrics.jsonl as it comes: {"step": 1, "loss": 6.2, …}.
-        rewind: A checkpoint's step, or "latest": as `teson train --rewind`.
+        rewind: A checkpoint's step, as for `teson train --rewind`.
+        start_from: Begins this run as a branch of another, such as "runs/first:200".
+        accept_changes: Resumes with another learning rate or schedule.
         debug: Runs the job eagerly in this process, for `breakpoint()`, and saves nothing.
         profile: Records three steps, or a range of steps, as `teson train --profile` does.
         inject: Faults to inject, as for `teson train --inject`: "kill:replica=1,step=20".
@@ -169,8 +173,9 @@ def train(
     keys = keys_with(data, validation)
     checked = _check(file, keys)
 
-    flags = ["--start-anew"] * start_anew + keywords.profile_flags(profile, debug) + keywords.inject_flags(inject, debug)
-    for flag, value in (("--rewind", rewind), ("--nodes", nodes), ("--hosts", hosts and ",".join(hosts))):
+    flags = ["--start-anew"] * start_anew + ["--accept-changes"] * accept_changes
+    flags += keywords.profile_flags(profile, debug) + keywords.inject_flags(inject, debug)
+    for flag, value in (("--rewind", rewind), ("--start-from", start_from), ("--nodes", nodes), ("--hosts", hosts and ",".join(hosts))):
         flags += [] if value is None else [flag, str(value)]
     environment = dict(os.environ)
     if any(thing is not None for thing in (model, loss, data, collate, validation)):
@@ -181,7 +186,7 @@ def train(
             from teson.training.debug import debug_here
 
             return debug_here(command, on_step)
-        return _run(command, environment, run_folder(checked), on_step, rewinds=rewind is not None)
+        return _run(command, environment, run_folder(checked), on_step, rewinds=rewind is not None or accept_changes)
 
 
 def _sets_of(keys: Mapping[str, Any]) -> list[str]:
@@ -228,12 +233,12 @@ def load(run: _Path, module: torch.nn.Module, attribute: str | None = None) -> i
     The others keep their dtype and device.
 
     Of a replicated actor, `run` may also be the folder of `save_checkpoint`, and `attribute` names the module if the actor trains several.
-    The result is then that module's number of updates.
+    The result is then that module's number of updates. Of a launched script, `run` is a checkpoint's folder, or `RUN/saved/NAME`.
     """
-    from teson.launch.serving.stored import StoredModule, actor_checkpoint
+    from teson.launch.export.stored import StoredModule, script_checkpoint
 
-    if of_actor := actor_checkpoint(run):
-        stored = StoredModule(of_actor, attribute)
+    if of_script := script_checkpoint(run):
+        stored = StoredModule(of_script, attribute)
         stored.load_into(module)
         return stored.updates
     if attribute is not None:

@@ -18,11 +18,12 @@ struct Spelling {
   std::string_view flag, keyword;
 };
 
-constexpr std::array<Spelling, 13> spellings = {{
+constexpr std::array<Spelling, 14> spellings = {{
     {"--start-anew", "start_anew=True"},
     {"--debug", "debug=True"},
     {"--debug-graph", "train.engine = \"debug\""},
-    {"--rewind latest", "rewind=\"latest\""},
+    {"--accept-changes", "accept_changes=True"},
+    {"--start-from", "start_from="},
     {"--rewind", "rewind="},
     {"--steps", "steps="},
     {"--run-dir", "run_dir="},

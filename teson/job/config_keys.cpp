@@ -547,7 +547,7 @@ std::vector<ConfigKey> script_keys() {
       KEY(script.command, identity, length(0, 4096),
           "Python's arguments: a script or -m MODULE, and then its own.", "no script"),
       KEY(script.lanes, identity, whole(1, 1 << 16),
-          "--lanes: a Trainer takes the global batch of this many torchrun processes."),
+          "--torchrun-ranks: a Trainer takes the global batch of this many torchrun processes."),
       KEY(script.torchrun, identity, any,
           "Set by `teson torchrun`, whose nodes are cluster.shards: docs/guides/torchrun.md."),
       KEY(script.options, free, length(0, 64),

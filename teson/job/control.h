@@ -35,6 +35,9 @@ class RunObserver {
   virtual void finished(const RunEnd& end) = 0;
   /// The rank is about to end itself for this reason. `invalid`: starting it again would not help.
   virtual void failed(std::int32_t replica, const Error& error) = 0;
+  /// Comes before `failed`, if that is for an exception of the script which no host would cause.
+  /// `step`: that of the script's last boundary.
+  virtual void raised(std::int32_t replica, std::int64_t step, const std::string& cause) = 0;
   /// The replica has obeyed WorkerControl::leave_at_boundary, and only waits to be ended.
   virtual void left(std::int32_t replica, std::uint64_t instance, std::int64_t step) = 0;
   virtual void printed(const PrintedLine& line) = 0;
@@ -51,7 +54,7 @@ class RunObserver {
                        &RunObserver::listening, &RunObserver::entered, &RunObserver::finished,
                        &RunObserver::failed, &RunObserver::left, &RunObserver::audited,
                        &RunObserver::printed, &RunObserver::evaluated, &RunObserver::upload_records,
-                       &RunObserver::served>;
+                       &RunObserver::served, &RunObserver::raised>;
 };
 
 /// Where the ranks of a replica group listen, by shard.
@@ -78,6 +81,7 @@ struct WorkerOrder {
   std::optional<double> bucket_mb{}, prefetch_mb{};
   std::int64_t pass_ns = 0;  ///< as of StartReport, the longest in this session
   std::optional<ProfileOrder> profile;
+  std::int64_t save_step = 0;  ///< A script has raised an exception after it, so it is to be saved.
 };
 
 /// The worker's side, one an actor proc.
@@ -95,10 +99,12 @@ class WorkerControl {
   /// To a replica's first rank. The replica leaves the job after the first step that it commits
   /// together with cluster.min_replicas of these instances. A later call replaces the list.
   virtual void leave_at_boundary(const std::vector<std::uint64_t>& staying) = 0;
+  /// Takes the place of WorkerOrder::profile. The ranks of `teson torchrun` get none.
+  virtual void profile(const ProfileOrder&) {}
   using endpoints =
       actor::Endpoints<&WorkerControl::start, &WorkerControl::meet,
                        &WorkerControl::stop_at_boundary, &WorkerControl::checkpoint_now,
-                       &WorkerControl::leave_at_boundary>;
+                       &WorkerControl::leave_at_boundary, &WorkerControl::profile>;
 };
 
 /// In a process beside the workers, of the same program. Spawned with the run's folder and that of

@@ -94,11 +94,17 @@ Result<void> check_same_run(const RunPaths& paths, const Config& config) {
   for (const ConfigDifference& each : differences) {
     text += fmt::format("\n  {}: {} in the folder, {} now", each.key, each.left, each.right);
   }
-  if (std::ranges::all_of(differences,
-                          [](const auto& each) { return find_key(each.key)->amendable; }))
-    text +=
-        "\nGive the folder's values to resume. To change them, give --rewind latest or --rewind "
-        "STEP";
+  const auto may_change = [&config](const ConfigDifference& each) {
+    return find_key(each.key)->amendable ||
+           (each.key == "script.command" && !config.script.torchrun);
+  };
+  if (std::ranges::all_of(differences, may_change)) {
+    text += fmt::format(
+        "\nGive the folder's values to resume. To change them, give --accept-changes{}. To try "
+        "them "
+        "in a branch, give another --run-dir and --start-from '{}'",
+        is_script(config) ? ", and --rewind STEP if the script has ended" : "", paths.dir.string());
+  }
   return fail(ErrorKind::invalid,
               fmt::format("'{}' belongs to a run with another configuration{}:{}",
                           paths.dir.string(), ways, text));

@@ -70,7 +70,9 @@ std::vector<ConfigProblem> check_script_keys(const Config& config) {
                                    "cluster.context_parallel",
                                    "cluster.tensor_parallel",
                                    "cluster.expert_parallel",
-                                   "train.router_bias_rate"};
+                                   "train.router_bias_rate",
+                                   "train.flops_per_token",
+                                   "train.peak_tflops"};
   const Config defaults = defaults_beside(config);
   for (const ConfigKey& key : config_keys()) {
     const std::string_view table = key.table();

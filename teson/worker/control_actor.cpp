@@ -52,6 +52,8 @@ Result<void> ControlState::take_order(const job::WorkerOrder& order) {
   const std::lock_guard lock(mutex_);
   if (order_) return fail(ErrorKind::invalid, "this worker was already started");
   order_ = order;
+  profile_ = order.profile;
+  has_profile_ = profile_.has_value();
   changed_.notify_all();
   return {};
 }
@@ -70,6 +72,19 @@ void ControlState::leave_at_boundary(const std::vector<std::uint64_t>& staying) 
 std::vector<std::uint64_t> ControlState::staying() const {
   const std::lock_guard lock(mutex_);
   return staying_;
+}
+
+void ControlState::order_profile(const job::ProfileOrder& order) {
+  const std::lock_guard lock(mutex_);
+  profile_ = order;
+  has_profile_ = true;
+}
+
+std::optional<job::ProfileOrder> ControlState::take_profile() {
+  if (!has_profile_) return std::nullopt;
+  const std::lock_guard lock(mutex_);
+  has_profile_ = false;
+  return profile_;
 }
 
 void ControlState::stop() {
@@ -103,6 +118,7 @@ class ControlActor final : public job::WorkerControl {
   void leave_at_boundary(const std::vector<std::uint64_t>& staying) override {
     state_->leave_at_boundary(staying);
   }
+  void profile(const job::ProfileOrder& order) override { state_->order_profile(order); }
 
  private:
   std::shared_ptr<ControlState> state_;

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <memory>
 #include <optional>
@@ -37,6 +38,9 @@ class ControlState {
   void leave_at_boundary(const std::vector<std::uint64_t>& staying);
   /// The list of the last leave_at_boundary; empty if there was none.
   std::vector<std::uint64_t> staying() const;
+  void order_profile(const job::ProfileOrder& order);
+  /// Returns each such order once.
+  std::optional<job::ProfileOrder> take_profile();
   /// The process is to end: whatever the step loop waits for is ended, on a thread of this object.
   /// Returns at once.
   void stop();
@@ -49,6 +53,8 @@ class ControlState {
   std::optional<job::WorkerOrder> order_;
   std::optional<std::vector<job::GroupPlace>> groups_;
   std::vector<std::uint64_t> staying_;
+  std::optional<job::ProfileOrder> profile_;
+  std::atomic<bool> has_profile_ = false;  ///< spares each step the lock
   bool stopping_ = false;
   bool leaving_ = false;  ///< the stopper is inside `links_`
   bool closed_ = false;

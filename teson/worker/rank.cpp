@@ -164,7 +164,11 @@ Result<void> catching(const std::function<Result<void>()>& call) {
 Result<void> train(Rank& rank, const train::MakeEngine& make_engine) {
   ControlState& control = *rank.control;
   std::optional<StepProfiler> profiler;
-  if (rank.order.profile) profiler.emplace(*rank.proc, rank.order);
+  const auto take_profile = [&] {
+    if (auto order = control.take_profile())
+      profiler.emplace(*rank.proc, rank.order, std::move(*order));
+  };
+  take_profile();
   TESON_TRY_VOID(start(rank, make_engine));
   std::optional<ProgressRelay> relay;
   if (rank.replica->arrays().on_device())
@@ -173,12 +177,13 @@ Result<void> train(Rank& rank, const train::MakeEngine& make_engine) {
             rank.trainer_options([&rank](std::uint64_t key) { flip_bit(*rank.replica, key); }));
   options.donor = rank.donor.get();
   options.to_donors = rank.catch_up;
-  if (profiler) {
-    options.begin_attempt = [&](std::int64_t step, int replicas) {
-      profiler->begin(step, replicas, rank.replica->arrays());
-    };
-    options.end_attempt = [&](bool is_complete) { profiler->end(is_complete); };
-  }
+  options.begin_attempt = [&](std::int64_t step, int replicas) {
+    take_profile();
+    if (profiler) profiler->begin(step, replicas, rank.replica->arrays());
+  };
+  options.end_attempt = [&](bool is_complete) {
+    if (profiler) profiler->end(is_complete);
+  };
   train::Trainer trainer(*rank.replica, rank.links->membership(), std::move(options));
   control.begin(*rank.links);
   auto ended = catching([&] {

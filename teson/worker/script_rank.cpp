@@ -6,6 +6,7 @@
 #include "teson/base/log.h"
 #include "teson/base/thread.h"
 #include "teson/base/world.h"
+#include "teson/checkpoint/fork.h"
 #include "teson/net/address.h"
 
 namespace teson::worker {
@@ -52,6 +53,7 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
   if (start.has_state) {
     TESON_TRY(auto checkpoint, process_.newest_checkpoint());
     if (checkpoint) {
+      begins_branch_ = checkpoint->meta().counters.contains(checkpoint::branch_counter);
       TESON_TRY(own, replica_->load(std::move(*checkpoint)));
     }
   }
@@ -67,6 +69,7 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
                   [&links](const quorum::EpochRecord& record, int rank) {
                     return links.connect(record, rank, train::Among::holders);
                   });
+  rounds_->save_at(order().save_step);
   of_group_.emplace(links.group());
   const auto work = [this] { return work_() + of_group_->heard(); };
   const auto tell = [this] {
@@ -80,6 +83,7 @@ Result<train::SavedState> ScriptRank::join(const Parts& parts) {
   if (links.member() != nullptr && config().cluster.lighthouse.empty())
     TESON_TRY_VOID(wait_for_contact(*links.member(), order().lighthouse));
   TESON_TRY(auto others, rounds_->begin());
+  begins_branch_ &= others.empty();
   return others.empty() ? own : others;
 }
 
@@ -93,6 +97,26 @@ void ScriptRank::report_validation_loss(double loss) const {
 
 void ScriptRank::report_service(const job::ServiceReport& report) const {
   (void)process_.observer().cast<&job::RunObserver::served>(report);
+}
+
+job::StepRange ScriptRank::steps_to_profile() {
+  if (auto wanted = process_.control->take_profile())
+    profiler_.emplace(*process_.proc, order(), std::move(*wanted));
+  return profiler_ ? profiler_->steps() : job::StepRange{};
+}
+
+void ScriptRank::report_profile(std::int64_t step, profile::Recording recording) {
+  profile::nest(recording);
+  profiler_->send({.step = step,
+                   .replicas = rounds_->replicas(),
+                   .is_complete = true,
+                   .recording = std::move(recording)});
+}
+
+void ScriptRank::report_exception(const std::string& cause) const {
+  if (!rounds_ || rounds_->stopped()) return;
+  (void)process_.observer().cast<&job::RunObserver::raised>(order().replica,
+                                                            rounds_->boundary_step(), cause);
 }
 
 void ScriptRank::exit(const Error& error) {

@@ -8,6 +8,7 @@
 #include "teson/train/script/rounds.h"
 #include "teson/worker/group_activity.h"
 #include "teson/worker/rank_process.h"
+#include "teson/worker/step_profiler.h"
 
 namespace teson::worker {
 
@@ -43,11 +44,19 @@ class ScriptRank {
   train::Rounds& rounds() { return *rounds_; }
   std::int64_t step() const { return replica_->state().step; }
   std::int64_t empty_steps() const { return replica_->state().empty_steps; }
+  /// Whether the state to enter at is another run's, whose settings this run need not keep.
+  bool begins_branch() const { return begins_branch_; }
 
   /// For the controller's terminal. Threads: any.
   void print(const job::PrintedLine& line) const;
   void report_validation_loss(double loss) const;
   void report_service(const job::ServiceReport& report) const;
+  /// The steps that the controller has last asked to have recorded; empty if it never has.
+  job::StepRange steps_to_profile();
+  /// Takes the script's recording of one of them.
+  void report_profile(std::int64_t step, profile::Recording recording);
+  /// Before `exit`, as RunObserver::raised.
+  void report_exception(const std::string& cause) const;
 
   /// Ends the process, after an error of the script or of its rounds.
   [[noreturn]] void exit(const Error& error);
@@ -56,10 +65,12 @@ class ScriptRank {
   RankProcess process_;
   std::function<Duration()> work_;
   std::function<void()> clean_up_;
+  bool begins_branch_ = false;
   std::optional<train::ScriptReplica> replica_;
   std::optional<train::Rounds> rounds_;
   std::optional<GroupActivity> of_group_;
   std::optional<StartReports> activity_;
+  std::optional<StepProfiler> profiler_;
 };
 
 }  // namespace teson::worker

@@ -33,10 +33,12 @@ void add_recovery(profile::Recording& recording, Instant begin, Instant end) {
 
 }  // namespace
 
-StepProfiler::StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order)
+StepProfiler::StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order,
+                           job::ProfileOrder profile)
     : order_(order),
-      sink_(proc.actor(order.profile->sink)),
-      clock_(proc.actor(order.profile->clock)) {
+      profile_(std::move(profile)),
+      sink_(proc.actor(profile_.sink)),
+      clock_(proc.actor(profile_.clock)) {
   compare_clocks(clock_patience_at_start);
 }
 
@@ -60,7 +62,7 @@ void StepProfiler::compare_clocks(Duration patience) {
 }
 
 void StepProfiler::begin(std::int64_t step, int replicas, train::Arrays& arrays) {
-  const job::StepRange steps = order_.profile->steps;
+  const job::StepRange steps = profile_.steps;
   // One step early, the round trips do not show in the recording.
   if (steps.contains(step + 1) && !std::exchange(has_prepared_, true))
     compare_clocks(clock_patience_between_steps);
@@ -96,11 +98,11 @@ void StepProfiler::send(job::ProfileReport report) {
     report.clock->error += (now() - compared_) / clock_drift_ratio;
   report.totals = profile::add_up(report.recording);
   profile::add_module_track(report.recording);
-  if (profile::keep_longest(report.recording, order_.profile->spans_max) > 0) {
+  if (profile::keep_longest(report.recording, profile_.spans_max) > 0) {
     report.recording.notes.push_back(
         fmt::format("the trace shows only the {} longest spans of each worker and step; the "
                     "tables count all",
-                    order_.profile->spans_max));
+                    profile_.spans_max));
   }
   report.sent = now();
   // Unlike a cast, a call that fails does not end the sink, and with it the run.

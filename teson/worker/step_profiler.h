@@ -15,12 +15,16 @@ class Arrays;
 
 namespace teson::worker {
 
-/// Records the steps of WorkerOrder::profile, and sends each to the controller as soon as it has
+/// Records the steps of a ProfileOrder, and sends each to the controller as soon as it has
 /// ended, so that a worker's death loses only the step that was running. The step loop's thread.
 class StepProfiler {
  public:
   /// On a host of a cluster, it compares its clock with the controller's. `order` outlives it.
-  StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order);
+  StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order, job::ProfileOrder profile);
+
+  job::StepRange steps() const { return profile_.steps; }
+  /// Adds up a recording, which is nested, and sends it. A script makes its own.
+  void send(job::ProfileReport report);
 
   /// Begins an attempt at a step. `arrays` know the device.
   void begin(std::int64_t step, int replicas, train::Arrays& arrays);
@@ -38,9 +42,9 @@ class StepProfiler {
   };
 
   void compare_clocks(Duration patience);
-  void send(job::ProfileReport report);
 
   const job::WorkerOrder& order_;
+  job::ProfileOrder profile_;
   actor::Actor<job::ProfileSink> sink_;
   actor::Actor<job::ControllerClock> clock_;
   std::optional<job::ClockOffset> offset_;

@@ -89,8 +89,7 @@ def test_torchrun_with_ps_ctrl_c_and_a_second_session(case):
     [
         ("clean", "timed.py", 1, 0),
         ("kill", "--inject kill:replica=1,step=13 timed.py items=2", 2, 0),
-        # Forks fail again within a second, which would count as the same try.
-        pytest.param("exception", "timed.py raise=13", 1, 1, marks=pytest.mark.cold),
+        ("exception", "timed.py raise=13", 1, 1),
         ("refusal", "--inject kill:replica=5,step=1 timed.py", 1, 2),
         ("check", "--check timed.py items=2", 2, 0),
     ],
@@ -119,7 +118,7 @@ def test_train(case, name, faults, status):
     assert_console(run, status, f"train_{name}")
 
 
-@pytest.mark.cold  # as the exception under launch
+@pytest.mark.cold  # Forks fail again within a second, which would count as the same try.
 def test_train_with_a_model_that_raises(case):
     assert_console(case.start(sets=model("Raises")), 1, "train_exception")
 

@@ -95,7 +95,7 @@ def test_python_gets_causes_and_advice_in_keywords(case):
         assert (failure["replica"], failure["injected"]) == (1, True), failure
         assert cause(steps=12)["steps"] == 12
         for keywords, *parts in [
-            (dict(learning_rate=1), "RuntimeError", "start_anew=True", '="latest" or rewind=STEP'),
+            (dict(learning_rate=1), "RuntimeError", "start_anew=True", "accept_changes=True"),
             (dict(rewind="soon"), "RuntimeError", "rewind=", "found soon"),
             (dict(inject=["kill:replica=7,step=1"]), "RuntimeError", "inject=", "replica"),
             (dict(inject=3), "TypeError", "inject"),

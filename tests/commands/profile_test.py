@@ -9,7 +9,7 @@ import on_compiler
 import on_device
 import on_hooks
 import pytest
-from harness import APART, TESON
+from harness import APART, ENDLESS, TESON
 from interpreter import needs_python, python
 from namespaces import Cluster
 
@@ -74,6 +74,18 @@ def assert_same_bits(case, run, sets, **options):
     plain = case.train("plain", sets=[*sets, *on_device.mesh(1, 1)], **options)
     assert run.summary()["weights_sha256"] == plain.summary()["weights_sha256"]
     assert not list(plain.folder.glob("profile*"))
+
+
+def test_a_running_job_is_profiled_again_and_again(case):
+    run = case.start(sets=ENDLESS)
+    run.wait_step(2)
+    recorded = []
+    for _ in range(2):
+        tables = subprocess.check_output([TESON, "profile", run.folder], text=True)
+        assert "forward operators" in tables, tables
+        recorded.append(next(iter(Trace(run.folder).steps().values())))
+    run.stop_after(0)
+    assert recorded[0][-1] < recorded[1][0], recorded
 
 
 def test_a_graph_is_recorded_on_all_workers_and_keeps_its_bits(case):

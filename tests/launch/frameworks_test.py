@@ -123,9 +123,7 @@ def check_framework(case, name, command, config):
         differing = {pathlib.Path(each).name for each in found[1] ^ files}
         if (name, layout) == ("swift", "killed"):  # a limit that the manual states
             differing = {each for each in differing if not each.endswith(".png")}
-        assert differing == ({"optimizer.pt", "scheduler.pt"} if layout == "shards" else set()), (
-            differing
-        )
+        assert not differing
         assert ("is back at step" in run.text()) == (layout == "killed"), run.text()
         assert not STATE_WARNING.search(run.text()), run.text()
         hashes.add(sha_of(run))

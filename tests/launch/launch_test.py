@@ -68,7 +68,7 @@ def test_mistakes_on_the_command_line_are_refused_before_a_worker_starts(case):
     for words, *parts in [
         ([], "expected a script"),
         (["missing.py"], "no script 'missing.py'"),
-        (["--nproc-per-node=2", "train.py"], "--replicas N", "--lanes N"),
+        (["--nproc-per-node=2", "train.py"], "--replicas N", "--torchrun-ranks N"),
         (["--lr=2", "train.py"], "no option --lr;"),
         (["python", "train.py"], "without `python`"),
         (["--set", "optimizer.learning_rate=1", "train.py"], "learning_rate", "does not support"),

@@ -140,7 +140,7 @@ def test_signals_and_commands_work_as_for_any_run(case):
     env = {"EPOCHS": "100"}
     run = start(case, "run", loop("dropout"), replicas=3, env=env)
     run.wait_step(3)
-    assert "--lanes" in teson("scale", run.folder, "--replicas=5", status=2)
+    assert "--torchrun-ranks" in teson("scale", run.folder, "--replicas=5", status=2)
     assert "workers" in teson("ps", run.folder) and "after step 1 " in teson("logs", run.folder)
     teson("scale", run.folder, "--replicas=2")
     run.process.send_signal(signal.SIGUSR1)
@@ -154,7 +154,7 @@ def test_signals_and_commands_work_as_for_any_run(case):
     assert f"resumed from step {steps} " in again.text(), again.text()
     alone = launch(case, "one", loop("dropout"), env=env, options=[f"--steps={steps + 3}"])
     assert again.summary()["weights_sha256"] == alone.summary()["weights_sha256"]
-    assert "script owns the model" in teson("export", run.folder, case.folder / "x", status=2)
+    assert "script owns the model" in teson("generate", run.folder, "--prompt=a", status=2)
 
 
 @pytest.mark.parametrize("shards", [1, 2])

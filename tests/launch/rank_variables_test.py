@@ -70,7 +70,7 @@ size = int(os.environ.get("WORLD_SIZE", 1))
 tiny_trainer.make(gradient_accumulation_steps=4 // size, save_strategy="no").train()
 """)
     env = {"PYTHONPATH": str(SCRIPTS)}
-    text = launch(case, "two", ["a.py"], options=["--lanes=2"], env=env, status=2).text()
+    text = launch(case, "two", ["a.py"], options=["--torchrun-ranks=2"], env=env, status=2).text()
     assert "a.py:3 computes gradient_accumulation_steps from the number of processes" in text, text
     launch(case, "own", ["a.py"], replicas=2, env=env)
 

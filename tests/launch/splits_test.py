@@ -223,7 +223,7 @@ def test_a_fault_within_an_exchange_of_activations_changes_no_bit(case, kind):
 def test_a_run_resumes_with_another_degree(case):
     command = [LOOPS, "out.pt", "llama"]
     launch(case, "run", command, options=[*TWO, "--steps=1"])
-    assert "--rewind latest" in launch(case, "run", command, status=2).text()
+    assert "--accept-changes" in launch(case, "run", command, status=2).text()
     run = launch(case, "run", command, options=["--rewind=latest"])
     assert "resumed from step 1" in run.text(), run.text()
     assert_as_plain(case, ["llama"])

@@ -408,7 +408,7 @@ def test_lanes_give_the_batch_of_torchrun(case):
     )
     command = [CLASSIFIER, "lanes-out", "even"]
     refused = launch(case, "refused", command, replicas=3, env=env, options=["--lanes=1"], status=2)
-    assert "--lanes 2" in refused.text(), refused.text()
+    assert "--torchrun-ranks 2" in refused.text(), refused.text()
     launch(case, "lanes", command, replicas=3, env=env, options=["--lanes=2"])
     # Under torchrun, the subclass's own numbers cover the samples of one rank only.
     keys = ("step", "epoch", "learning_rate", "loss", "grad_norm", "eval_loss", "eval_accuracy")

@@ -303,3 +303,47 @@ def test_a_dead_program_is_restarted_and_its_hanging_call_is_left_out(case):
     os.kill(int(children.read_text().split()[0]), signal.SIGKILL)
     text = finish(case, program, seconds=HANG_SECONDS)
     assert "['good', 'good']" in text and "without an answer to call 2 (grade)" in text, text
+
+
+DEBUGGED = """
+import sys, torch, teson
+from teson.actor import Actor, ActorError, endpoint, this_host
+
+class Counter(Actor):
+    def __init__(self):
+        self.job = teson.join()
+        self.model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(self.model.weight)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1)
+
+    @endpoint
+    def update(self, key):
+        inputs = torch.ones(1, 1)
+        self.job.accumulate(lambda x: (self.model(x) * {"up": -1}[key]).backward(), inputs)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        return self.model.weight.item()
+
+if __name__ == "__main__":
+    options = ["--set=train.device=cpu", "--set=cluster.heartbeat_ms=1000", *sys.argv[1:]]
+    counter = this_host().spawn_replicated("counter", Counter, run_dir="run", options=options)
+    print("weight", counter.update.call_one("up").get(), flush=True)
+    try:
+        counter.update.call_one("sideways").get()
+    except ActorError:
+        print("weight", counter.update.call_one("up").get(), flush=True)
+    counter.stop().get()
+"""
+
+
+def test_a_learner_is_debugged_from_its_checkpoint_and_its_run_stays_as_it_is(case):
+    def files():
+        return {x: x.read_bytes() for x in (case.folder / "run").rglob("*") if x.is_file()}
+
+    (case.folder / "program.py").write_text(DEBUGGED)
+    assert "weight 2.0" in finish(case, start(case, "program.py"))
+    before = files()
+    typing = ["sh", "-c", 'printf "p self.model.weight.item()\\nc\\n" | "$@"', "sh"]
+    text = finish(case, start(case, "program.py", "--debug", prefix=typing))
+    assert "weight 3.0" in text and "(Pdb) 3.0" in text and "weight 4.0" in text, text
+    assert files() == before

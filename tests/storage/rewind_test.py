@@ -39,7 +39,7 @@ def assert_rates(run, first, expected):
 def test_a_run_continues_with_another_rate_at_the_right_batch(case):
     whole = samples(train(case, 8, name="whole"))
     train(case, 4)
-    assert "--rewind latest" in train(case, 8, LOWER, status=2).text()
+    assert "--accept-changes" in train(case, 8, LOWER, status=2).text()
     run = train(case, 8, LOWER, "optimizer.cooldown_steps=3", rewind="latest")
     assert samples(run) == whole
     assert_rates(run, 4, [0.003, 0.001, 0.00075, 0.0005, 0.00025])
@@ -48,6 +48,26 @@ def test_a_run_continues_with_another_rate_at_the_right_batch(case):
     assert event["cause"] in (run.folder / "report.html").read_text()
     later = train(case, 9, LOWER, "optimizer.cooldown_steps=3", rewind=4)
     assert_rates(later, 4, [0.003, 0.001, 0.001, 0.00075, 0.0005, 0.00025])
+
+
+def test_a_branch_equals_a_run_that_accepts_the_change_and_leaves_its_origin_alone(case):
+    def files(folder):
+        return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+    first = train(case, 4).folder
+    before = files(first)
+    sets = [*SETS, "train.steps=8", LOWER]
+    origin = ["--start-from", f"{first}:4"]
+    refused = case.train("branch", sets=[*sets, "train.seed=2"], arguments=origin, status=2)
+    assert "train.seed cannot change" in refused.text()
+    branch = case.train("branch", sets=sets, arguments=origin)
+    assert_rates(branch, 4, [0.003] + [0.001] * 4)
+    assert "has done its 8 steps" in case.train("branch", sets=sets, arguments=origin).text()
+    assert files(first) == before
+
+    changed = case.train(sets=sets, arguments=["--accept-changes"])
+    assert changed.summary()["weights_sha256"] == branch.summary()["weights_sha256"]
+    assert samples(changed) == samples(branch)
 
 
 @pytest.mark.slow

@@ -15,9 +15,10 @@ PACKAGE = SOURCE / "python/teson"
 LAYERS = """program wiring notices common replay moe reliability storage actor job torchrun
 training.loss training.models training.hf training.models.hooks training.models.export
 training.prepare training launch launch.compat launch.calls launch.runtime launch.files
-launch.tensor launch.state launch.graph launch.splitting launch.data launch.step launch.job
-launch.current launch.serving launch.main_process launch.integrations launch.preflight
-launch.command launch.standby launch.dry_run launch.worker replicated monarch bench""".split()
+launch.tensor launch.state launch.export launch.profiling launch.graph launch.splitting
+launch.data launch.step launch.job launch.current launch.serving launch.main_process
+launch.integrations launch.preflight launch.arguments launch.origin launch.command
+launch.standby launch.dry_run launch.worker launch.debug replicated monarch bench""".split()
 TABLES = {
     "launch": "launch/compat.py",
     "moe": "launch/compat.py",
@@ -25,7 +26,8 @@ TABLES = {
 }
 FILES_MAX = 20
 IMPORTERS = ("import_module", "__import__")
-PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$|asdict$)[A-Za-z]\w*")  # not ours, nor a namedtuple's
+# It leaves out our own names, and a namedtuple's.
+PRIVATE = re.compile(r"_(?!teson|fields_?$|replace$|asdict$)[A-Za-z]\w*")
 
 
 def layer_of(module):

@@ -97,7 +97,11 @@ def train_trainer(workload: Workload, folder: pathlib.Path, launcher: str) -> Ou
     sets = [f"cluster.min_replicas={replicas}", f"train.threads={workload.threads}"]
     sets += [f"train.device={'cuda' if workload.on_gpus else 'cpu'}", "checkpoint.interval=off"]
     sets.append(f"model.python={sys.executable}")
-    layout = [f"--lanes={ranks}", f"--replicas={replicas}", f"--shards={ranks // replicas}"]
+    layout = [
+        f"--torchrun-ranks={ranks}",
+        f"--replicas={replicas}",
+        f"--shards={ranks // replicas}",
+    ]
     ddp = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
     commands = {
         "python": [sys.executable],

@@ -75,6 +75,7 @@ TORCH = Dependency(
         "torch:ops.aten": "_conj _neg_view _to_copy",
         "torch._C": "_set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
         "_disabled_torch_function_impl DisableTorchFunctionSubclass DispatchKey",
+        "torch.autograd.profiler:profile": "__init__= __exit__=",
         "torch.distributed": "init_process_group=",
         "torch.nn:Module": "_apply self._modules self._parameters self._buffers "
         "self._non_persistent_buffers_set self._backward_hooks self._backward_pre_hooks "
@@ -87,6 +88,7 @@ TORCH = Dependency(
         "torch.nn.utils.clip_grad": "_get_total_norm=",
         "torch.nn.utils.parametrize": "_maybe_set=",
         "torch.nn.utils.parametrizations": "_SpectralNorm",
+        "torch.profiler:profile": "export_chrome_trace=",
         "torch.utils.data:DataLoader": "__init__= __iter__= self._iterator",
         "torch.utils.data.dataloader:_DatasetKind": "create_fetcher=",
         "torch.utils.data.dataloader:_BaseDataLoaderIter": "self._num_yielded self._sampler_iter "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 from .job import Job
 from .runtime import process
@@ -10,14 +11,16 @@ from .step.quorum import Quorum
 from .step.rounds import Workers
 from .step.runner import StepRunner
 
+make_workers: Callable[[process.Process], Workers] = Quorum  # --debug has another kind.
+
 
 @functools.cache
 def runner() -> StepRunner:
     """Returns the runner of this worker, or of this process alone under plain `python`."""
     if process.current is None:
         return StepRunner(Workers())
-    quorum = Quorum(process.current)
-    return StepRunner(quorum, quorum.sharding)
+    workers = make_workers(process.current)
+    return StepRunner(workers, workers.sharding if isinstance(workers, Quorum) else None)
 
 
 _job_of = functools.lru_cache(maxsize=1)(Job)

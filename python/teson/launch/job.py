@@ -140,7 +140,9 @@ class Job:
                 "job.steps(...)`, so the job could be neither saved nor joined"
             )
         if runner.workers.lanes > 1:
-            raise Refusal("--lanes is for a Trainer; give job.accumulate() more items instead")
+            raise Refusal(
+                "--torchrun-ranks is for a Trainer; give job.accumulate() more items instead"
+            )
         if runner.workers.step == 0:
             runner.check_microbatches(
                 len(items),

@@ -18,7 +18,7 @@ from teson.common import file_events
 from teson.common.journal import commands
 from teson.common.script_copy import current_script
 
-from . import NEVER_JOINED, Refusal, compat, standby
+from . import NEVER_JOINED, Refusal, compat, origin, standby
 from .command import run_launched_scripts_here, run_on_large_stack
 from .files import appends, programs, read_only, repeats, results
 from .files.interception import intercepting
@@ -36,7 +36,7 @@ from .runtime.journals import blocks, first_blocks, lost_writes, recording, roll
 from .runtime.settings import watch_job_files
 
 # With any of these variables, Accelerate would start a process group of its own.
-_LAUNCHER_VARIABLES = (
+LAUNCHER_VARIABLES = (
     *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "RANK", "LOCAL_RANK", "PMI_SIZE", "PMI_RANK"),
     *("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE"),
 )
@@ -86,7 +86,7 @@ def _follow_exit(worker: process.Process) -> None:
         exit_at_once(status)
 
 
-def _adapt(worker: process.Process) -> None:
+def adapt(worker: process.Process) -> None:
     """Installs all patches. A library's patches take effect when the library is imported."""
     settings = worker.settings
     compat.PYTHON.check()
@@ -111,7 +111,7 @@ def _stand_by(worker: process.Process) -> None:
 
     An error ends this process, and a replacement then does its own imports."""
     with no_gpu_yet(worker):
-        _adapt(worker)
+        adapt(worker)
         standby.import_ahead(_command(worker), worker.library.teson_script_host_memory())
     standby.wait_for_rank()
     _command.cache_clear()
@@ -143,6 +143,8 @@ def _protect_files(worker: process.Process) -> None:
     if worker.replayed_step:
         read_only.protect_from_replay(run_dir)
         return
+    if any(origin.ancestors(run_dir)):
+        file_events.listen(origin.AncestorsFiles(run_dir).note)
     # Each protection outlasts those after it.
     _record_changes(worker)
     if worker.has_peers:
@@ -160,7 +162,7 @@ def main() -> None:
     The GPU is chosen and the files are protected before the script's first line, since an import
     may already use the one and write the other."""
     worker = process.current = process.Process()
-    for name in _LAUNCHER_VARIABLES:
+    for name in LAUNCHER_VARIABLES:
         os.environ.pop(name, None)
     if standby_settings := os.environ.pop("TESON_STANDBY", None):
         worker.settings = json.loads(standby_settings)
@@ -176,7 +178,7 @@ def main() -> None:
         show_one_gpu(worker)
         notes.begin_startup()
         if not standby_settings:
-            _adapt(worker)
+            adapt(worker)
         _protect_files(worker)
         command = worker.settings["script.command"] = _command(worker)
         if process.CHECKED_EPOCH_STEPS:  # integrations/reference.py reads this file.

@@ -4,13 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import inspect
 import os
 import pickle
+import shutil
+import tempfile
 from pathlib import Path
 from typing import Any
 
-from teson.actor import Actor, concurrent_endpoint, context, message, process, services, startup
+from teson.actor import (
+    Actor,
+    concurrent_endpoint,
+    context,
+    message,
+    process,
+    services,
+    startup,
+    this_host,
+)
 from teson.actor.actor import endpoints_of
 from teson.actor.errors import Relayed
 from teson.actor.future import in_thread
@@ -21,7 +33,7 @@ from teson.notices import NotChecked, Unanswered
 
 from . import named_checkpoints
 from .host_agent import secret_of
-from .job_client import JobClient
+from .job_client import JobClient, checkpoints_in
 from .journal import DamagedJournal, Journal
 from .link import PULLS, Greeting, Link, Listener, Request
 from .metrics import MetricsLog
@@ -53,9 +65,25 @@ def spawn(settings: Settings, cls: type, args: tuple[object, ...], kwargs: dict[
                 "replicated actor run each call to its end, in order; make it a plain method"
             )
         forwards[name] = _forward(name, method.is_read_only)
+    if settings.is_debugged:
+        settings = _for_debugging(settings)
     constructor = message.dumps((cls, args, kwargs), f"{cls.__name__} with its arguments")
     front = type(cls.__name__, (Front,), forwards)
     return process.this_proc().spawn(settings.name, front, settings, place(settings), constructor)
+
+
+def _for_debugging(settings: Settings) -> Settings:
+    """Returns those of a temporary branch on this host, from where the actor would resume."""
+    found = checkpoints_in(settings.checkpoints)
+    return dataclasses.replace(
+        settings,
+        hosts=this_host(),
+        run_dir=tempfile.mkdtemp(prefix="teson-debug-"),
+        replicas=1,
+        shards=1,
+        gpus=settings.gpus and settings.gpus[:1],
+        start_from=str(found[-1].path.absolute()) if found else settings.start_from,
+    )
 
 
 def _forward(name: str, is_read: bool) -> Any:
@@ -134,6 +162,7 @@ class _Server:
     def __init__(self, settings: Settings, plan: Plan, constructor: bytes) -> None:
         self._constructor = constructor
         self._run_dir = settings.run_dir
+        self._is_debugged = settings.is_debugged
         self._in_container = plan.in_container
         Path(settings.run_dir).mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
@@ -150,7 +179,7 @@ class _Server:
         try:
             _examine(self._journal)
             if not self._journal.has_begun:
-                named_checkpoints.start_from(settings)
+                plan.options.extend(named_checkpoints.start_options(settings))
             metrics = MetricsLog(Path(settings.run_dir, "logged"))
             self.sequencer = Sequencer(self._journal, self._pruner, metrics, self._instance.abort)
         except BaseException:
@@ -178,6 +207,8 @@ class _Server:
         self.pulls.hold(link)
 
     def save_checkpoint(self, name: str, number: int | None) -> str:
+        if self._is_debugged:
+            raise RuntimeError("under --debug, the actor saves nothing; skip save_checkpoint")
         earlier = len(self._client.failed_checkpoints())
 
         def check() -> None:
@@ -212,6 +243,8 @@ class _Server:
         with contextlib.suppress(OSError):
             self._pruner.shrink_after_stop()
         self._journal.close()
+        if self._is_debugged:
+            shutil.rmtree(self._run_dir, ignore_errors=True)
 
 
 def _examine(journal: Journal) -> None:

@@ -83,14 +83,15 @@ class JobClient:
         environment = program_environment(environment, str(self._error_file))
         self._error_file.write_bytes(b"")
         self._earlier_summary = self._summary()
+        has_terminal = settings.is_debugged
         self._process = subprocess.Popen(
             command,
             env=environment | {"TESON_PYTHON": sys.executable},
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
+            stdin=None if has_terminal else subprocess.DEVNULL,
+            stdout=None if has_terminal else output,
+            stderr=None if has_terminal else output,
             pass_fds=[lock.fileno()],
-            start_new_session=True,
+            start_new_session=not has_terminal,
             preexec_fn=stop_with_parent,
         )
 

@@ -73,19 +73,17 @@ def rewind(run_dir: str | os.PathLike[str], name: str) -> None:
         (aside / "named").rmdir()
         sync_folder(run / "checkpoints")
         (run / "journal").rename(aside / "journal")
-    _note_origin(run, checkpoint)
+    _note_origin(run, checkpoint.path.absolute())
 
 
-def start_from(settings: Settings) -> None:
-    """Gives a run that has not begun its first checkpoint. Call this with the journal locked."""
-    if settings.start_from and not checkpoints_in(settings.checkpoints):
-        checkpoint = find(Path(settings.start_from))
-        run = Path(settings.run_dir)
-        if {each.name for each in run.iterdir()} - {"journal", "checkpoints", "events.jsonl"}:
-            raise ValueError(f"start_from needs a new run_dir, but '{run}' is not empty")
-        (run / "events.jsonl").touch()  # The job then takes the folder for a run's.
-        _note_origin(run, checkpoint)
-        link(checkpoint, settings.checkpoints)
+def start_options(settings: Settings) -> list[str]:
+    """Returns the options with which a job that has not begun gets its first checkpoint.
+
+    Call this with the journal locked."""
+    if not settings.start_from or checkpoints_in(settings.checkpoints):
+        return []
+    _note_origin(Path(settings.run_dir), settings.start_from)
+    return [f"--start-from={settings.start_from}"]
 
 
 def keep(checkpoint: Checkpoint, run_dir: str, name: str) -> Path:
@@ -100,9 +98,8 @@ def keep(checkpoint: Checkpoint, run_dir: str, name: str) -> Path:
 
 
 def find(path: Path) -> Checkpoint:
-    """Returns the checkpoint at `path`, or else the newest of that name or run."""
-    itself = [each for each in checkpoints_in(path.parent) if each.path == path]
-    if found := itself or checkpoints_in(path) or checkpoints_in(path / "checkpoints"):
+    """Returns the checkpoint in the folder of a name."""
+    if found := checkpoints_in(path):
         return found[-1]
     names = sorted(each.name for each in path.parent.glob("*") if checkpoints_in(each))
     others = f"; '{path.parent}' has {', '.join(names)}" if names else ""
@@ -126,9 +123,9 @@ def link(checkpoint: Checkpoint, folder: Path) -> None:
     sync_folder(folder)
 
 
-def _note_origin(run: Path, checkpoint: Checkpoint) -> None:
+def _note_origin(run: Path, checkpoint: Path | str) -> None:
     (run / "journal").mkdir(mode=0o700, exist_ok=True)
-    (run / "journal" / ORIGIN_FILE).write_text(f"{checkpoint.path.absolute()}\n")
+    (run / "journal" / ORIGIN_FILE).write_text(f"{checkpoint}\n")
 
 
 def _checked(name: str) -> str:

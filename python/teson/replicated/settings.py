@@ -20,11 +20,13 @@ _REFUSED_OPTIONS = {
     "--replicas": "give replicas=",
     "--shards": "give shards=",
     "--steps": _ENDS_THE_JOB,
+    "--stop-at": _ENDS_THE_JOB,
     "--time": _ENDS_THE_JOB,
     "--check": _ENDS_THE_JOB,
     "--dry-run": _ENDS_THE_JOB,
     "--start-anew": _LOSES_CALLS,
     "--rewind": "call teson.replicated.rewind before the spawn",
+    "--start-from": "give start_from=",
     "--gpus-per-node": "give gpus=",
     **dict.fromkeys(("--nodes", "--hosts", "--spares", "--on", "--sbatch"), _OF_THE_PROGRAM),
     **dict.fromkeys(("--listen", "--from-here", "--container"), _OF_THE_PROGRAM),
@@ -78,6 +80,10 @@ class Settings:
             if key.strip() == setting:
                 found = value.strip("\"' ")
         return found
+
+    @property
+    def is_debugged(self) -> bool:
+        return "--debug" in self.options
 
     @property
     def workers_per_replica(self) -> int:

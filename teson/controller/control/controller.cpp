@@ -113,6 +113,12 @@ class Controller::Observer final : public job::RunObserver {
       self.parts_.groups.tell(self.parts_.groups[replica], ReplicaLifecycle::Failed{error});
     });
   }
+  void raised(std::int32_t replica, std::int64_t step, const std::string& cause) override {
+    post([=](Controller& self) {
+      self.workers_.order().save_step = step;
+      self.parts_.restarter.exceptions().add(replica, step, cause);
+    });
+  }
   void left(std::int32_t replica, std::uint64_t instance, std::int64_t step) override {
     post([=](Controller& self) {
       self.parts_.resizer.on_left(self.parts_.groups[replica], instance, step);
@@ -220,9 +226,13 @@ Result<void> Controller::start() {
 
 // Without it the run goes on all the same.
 void Controller::serve_admin() {
-  const SizeEndpoint sizes{queue_, std::bind_front(&Resizer::preview, &parts_.resizer),
-                           std::bind_front(&Controller::resize, this), options_.check_size,
-                           parts_.groups.stacks()};
+  const SizeEndpoint sizes{queue_,
+                           std::bind_front(&Resizer::preview, &parts_.resizer),
+                           std::bind_front(&Controller::resize, this),
+                           options_.check_size,
+                           parts_.groups.stacks(),
+                           std::bind_front(&Controller::save, this),
+                           std::bind_front(&Controller::profile, this)};
   const auto served = net::Address::unix_path(folder_.admin_socket().string())
                           .and_then([&](const net::Address& address) {
                             return workers_.system().serve_admin(address, sizes);
@@ -423,7 +433,10 @@ void Controller::finish() {
 }
 
 void Controller::finish_profile() {
-  run_.journal.show(profile_->finish());
+  const std::string tables = profile_->finish();
+  if (profile_readers_.empty()) run_.journal.show(tables);
+  for (const auto& reply : std::exchange(profile_readers_, {}))
+    reply(tables);
   profile_.reset();
   workers_.order().profile.reset();
 }
@@ -454,6 +467,24 @@ Result<JobSize> Controller::resize(const SizeRequest& request) {
   return parts_.resizer.size();
 }
 
+void Controller::save(SizeEndpoint::Reply reply) {
+  checkpoint_requests_.add(run_.step, std::move(reply));
+  if (!workers_.exist()) return;  // on_entered asks
+  run_.journal.checkpoint_wanted();
+  workers_.checkpoint_now();
+}
+
+void Controller::profile(SizeEndpoint::Reply reply) {
+  if (supervisor_)
+    return reply(fail(ErrorKind::invalid, "a script of `teson torchrun` needs its own profiler"));
+  if (!run_.first_commit || run_.is_ending)
+    return reply(fail(ErrorKind::invalid, "the run is not training; wait for its next step"));
+  profile_readers_.push_back(std::move(reply));
+  if (profile_) return;
+  const auto steps = next_steps_to_profile(run_.step, step_seconds_);
+  workers_.profile(profile_.emplace(run_.config, run_.paths, steps, workers_.system()).order());
+}
+
 void Controller::on_committed(const job::StepReport& report) {
   const job::StepRecord& step = report.step;
   record(step_order_.add(report));
@@ -463,6 +494,7 @@ void Controller::on_committed(const job::StepReport& report) {
   incarnation_ = std::max(incarnation_, report.incarnation);
   if (!run_.first_commit) on_first_commit();
   run_.step = std::max(run_.step, step.step);
+  step_seconds_ = step.seconds;
   run_.lanes = std::max(run_.lanes, static_cast<int>(report.ledger.lanes.size()));
   parts_.supply.on_committed();
   if (!step.is_empty) parts_.audits.on_trained(step.step);
@@ -515,11 +547,14 @@ void Controller::on_checkpoint(job::CheckpointReport report) {
     if (evaluation_) evaluation_->add(report.step, report.text, is_validated);
   }
   parts_.migration.on_checkpoint(report.written);
+  checkpoint_requests_.ended(report);
+  if (checkpoint_requests_.are_waiting() && report.written) workers_.checkpoint_now();
 }
 
 void Controller::on_entered(const job::EnteredReport& report) {
   run_.journal.model_built(report.parameters, report.execution_class);
   checkpoint_timer_.entered(report.parameters);
+  if (checkpoint_requests_.are_waiting()) workers_.checkpoint_now();
   parts_.stops.budget().entered(report.parameters);
   step_order_.loaded(report.checkpoint_step);
   Group& group = parts_.groups[report.replica];

@@ -6,6 +6,7 @@
 #include <string>
 
 #include "teson/controller/control/bucket_probes.h"
+#include "teson/controller/control/checkpoint_requests.h"
 #include "teson/controller/control/checkpoint_timer.h"
 #include "teson/controller/control/choose_buckets.h"
 #include "teson/controller/control/evaluation.h"
@@ -76,6 +77,9 @@ class Controller {
   void finish_profile();
   void record(const std::vector<job::StepReport>& reports);
 
+  void save(SizeEndpoint::Reply reply);
+  void profile(SizeEndpoint::Reply reply);
+
   void on_committed(const job::StepReport& report);
   void on_served(const job::ServiceReport& report);
   void on_first_commit();
@@ -104,8 +108,11 @@ class Controller {
   BucketProbes bucket_probes_{parts_, workers_};
   StepOrder step_order_;
   CheckpointTimer checkpoint_timer_{run_.config, run_.failure_rate};
+  CheckpointRequests checkpoint_requests_;
   std::optional<Evaluation> evaluation_;  ///< none: the run has no validation split
   std::optional<ProfileCollector> profile_;
+  std::vector<SizeEndpoint::Reply> profile_readers_;
+  double step_seconds_ = 0;                 ///< of the newest commit
   std::unique_ptr<Supervisor> supervisor_;  ///< only for `teson torchrun`
   LighthouseLink lighthouse_{run_,         folder_,
                              queue_,       parts_.groups,

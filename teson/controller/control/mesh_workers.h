@@ -90,6 +90,11 @@ class MeshWorkers final : public Workers {
   void checkpoint_now() override {
     if (control_) (void)control_->cast<&job::WorkerControl::checkpoint_now>();
   }
+  /// Those that start later get it too.
+  void profile(const job::ProfileOrder& order) {
+    order_.profile = order;
+    if (control_) (void)control_->cast<&job::WorkerControl::profile>(order);
+  }
 
  private:
   std::size_t rank(int replica, int shard = 0) const { return replica * shards_ + shard; }

@@ -136,7 +136,7 @@ Result<Scaling> Resizer::scaling_after(const SizeRequest& request) const {
       request.replicas > waves) {
     return fail(ErrorKind::invalid,
                 "expected at most {} replicas, found {}: each needs one of a step's "
-                "microbatches. A run with a higher --lanes has more",
+                "microbatches. A run with a higher --torchrun-ranks has more",
                 waves, request.replicas);
   }
   Scaling after = scaling_;

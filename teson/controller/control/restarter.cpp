@@ -8,6 +8,7 @@
 #include <fmt/ranges.h>
 
 #include "teson/base/random.h"
+#include "teson/controller/storage/resume.h"
 
 namespace teson::cluster {
 namespace {
@@ -65,6 +66,21 @@ GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
           .log = run_.paths.worker_log(static_cast<int>(exit.rank))};
 }
 
+// While the last good step is not saved, the replicas start again, and save it on their way.
+bool Restarter::stops_for_bug(const Group& group) {
+  const auto bug = exceptions_.on_end(group.replica);
+  if (!bug || groups_.any_trains() || newest_checkpoint_step(run_.config) != bug->step)
+    return false;
+  const std::string start =
+      bug->step > 0 ? fmt::format("resumes from step {}", bug->step) : "begins again";
+  stops_.give_up(
+      fmt::format("the script has raised the same exception twice: {}. Once that is fixed, the "
+                  "same command {}. "
+                  "With --debug, it stops at the exception in pdb",
+                  bug->cause, start));
+  return true;
+}
+
 bool Restarter::schedule(Group& group, const GroupEnd& ended) {
   const actor::ProcExit& exit = ended.exit;
   const std::string cause = group.life.cause();
@@ -87,6 +103,7 @@ bool Restarter::schedule(Group& group, const GroupEnd& ended) {
     stops_.end_if_nobody_lives();
     return false;
   }
+  if (stops_for_bug(group)) return false;
   const auto restart = groups_.history().next(ended, run_.journal.committed_before());
   if (!restart) {
     const std::string& why = restart.error().message;

@@ -3,6 +3,7 @@
 #include <string_view>
 
 #include "teson/controller/control/host_supply.h"
+#include "teson/controller/control/script_exceptions.h"
 #include "teson/controller/control/suspect_checks.h"
 
 namespace teson::cluster {
@@ -26,6 +27,7 @@ class Restarter {
         supply_(supply),
         suspects_(suspects) {}
 
+  ScriptExceptions& exceptions() { return exceptions_; }
   /// `is_injected`: a planned fault has hit the group.
   GroupEnd describe_end(const Group& group, bool is_injected);
   /// Records the failure, and returns whether the group's next life is scheduled. If it is not,
@@ -37,6 +39,8 @@ class Restarter {
   void on_not_respawned(Group& group, const Error& error);
 
  private:
+  bool stops_for_bug(const Group& group);
+
   const RunContext& run_;
   Groups& groups_;
   Cordon& cordon_;
@@ -45,6 +49,7 @@ class Restarter {
   Resizer& resizer_;
   HostSupply& supply_;
   SuspectChecks& suspects_;
+  ScriptExceptions exceptions_;
 };
 
 }  // namespace teson::cluster

@@ -50,6 +50,26 @@ TEST(RestarterTest, a_script_goes_on_without_a_replacement_that_refuses_and_keep
   EXPECT_THAT(parts.workers.avoided, testing::IsEmpty());
 }
 
+TEST(RestarterTest, a_repeated_exception_ends_the_run_once_nobody_trains_and_its_step_is_saved) {
+  TestParts parts({.replicas = 3, .is_script = true});
+  const auto raises = [&](int replica) {
+    parts.restarter.exceptions().add(replica, 1, "KeyError");
+    return parts.exits(replica);
+  };
+  const auto checkpoint = parts.paths.checkpoints() / "inc-000001-step-000000000001";
+  std::filesystem::create_directory(checkpoint);
+  EXPECT_TRUE(raises(0));
+  EXPECT_TRUE(raises(1));  // The third may get past it.
+  std::filesystem::remove(checkpoint);
+  EXPECT_TRUE(raises(2));
+  parts.restarter.respawn_due(now());
+  parts.respawned(0, "a");
+  parts.enter(0);
+  std::filesystem::create_directory(checkpoint);
+  EXPECT_FALSE(raises(0));
+  EXPECT_THAT(parts.stops.outcome().reason, testing::HasSubstr("resumes from step 1"));
+}
+
 TEST(RestarterTest, nobody_is_restarted_during_a_stop) {
   TestParts parts;
   parts.stops.on_signal(SIGINT);

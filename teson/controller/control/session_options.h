@@ -16,6 +16,9 @@
 
 namespace teson::cluster {
 
+/// --accept-changes sets this variable, which so reaches the workers and any successor.
+inline constexpr const char* accept_changes_variable = "TESON_ACCEPT_CHANGES";
+
 struct SessionOptions {
   std::vector<std::string> faults;  ///< as after --inject
   bool start_anew = false;          ///< move what an earlier run left aside, and begin from nothing
@@ -27,6 +30,7 @@ struct SessionOptions {
   /// From the call on; then the run ends at the next step boundary, with a checkpoint.
   std::optional<Duration> time;
   std::optional<Rewind> rewind;
+  std::string start_from;  ///< as for find_checkpoint; empty unless the run is a branch
   std::optional<ProfileWanted> profile;
   MonitorOptions monitor;
   OpenSupervisor open_supervisor{};  ///< as in ControllerOptions

@@ -36,9 +36,15 @@ Result<T> run_on(EventQueue& queue, const std::function<Result<T>(const SizeRequ
 
 std::optional<Result<std::string>> SizeEndpoint::operator()(std::string_view line,
                                                             int cancel_fd) const {
-  if (parse_json(line).value_or(nullptr) == nlohmann::json{{"what", "stacks"}}) {
-    return await_reply<std::string>(queue, cancel_fd, std::bind_front(&StackSurvey::take, &stacks))
-        .map([](const std::string& text) { return dump_json({{"stacks", text}}); });
+  // Each of these is answered by a text, under its own name.
+  const nlohmann::json asked = parse_json(line).value_or(nullptr);
+  const std::function<void(Reply)> survey = std::bind_front(&StackSurvey::take, &stacks);
+  for (const auto& [name, ask] : {std::pair("stacks", survey), std::pair("checkpoint", save),
+                                  std::pair("profile", profile)}) {
+    if (asked != nlohmann::json{{"what", name}}) continue;
+    const auto text = await_reply<std::string>(queue, cancel_fd, ask);
+    if (!text) return Result<std::string>(fail(text.error()));
+    return Result<std::string>(dump_json({{name, *text}}));
   }
   const auto parsed = parse_size_request(line);
   if (!parsed) return std::nullopt;

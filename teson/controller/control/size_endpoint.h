@@ -19,7 +19,7 @@ struct SizeChange {
 /// `invalid` if the workers would not fit their memory. It may take seconds. Threads: any.
 using SizeCheck = std::function<Result<void>(const SizeChange&)>;
 
-/// Answers the admin requests of `teson scale`, `drain` and `stacks`.
+/// Answers the admin requests of `teson scale`, `drain`, `stacks`, `save` and `profile`.
 struct SizeEndpoint {
   EventQueue& queue;
   /// These run on the queue's thread; only `resize` changes anything.
@@ -27,6 +27,10 @@ struct SizeEndpoint {
   std::function<Result<JobSize>(const SizeRequest&)> resize;
   SizeCheck check;  ///< may be empty
   StackSurvey& stacks;
+  /// These run on the queue's thread too, and reply with a folder and with tables.
+  using Reply = std::function<void(const Result<std::string>&)>;
+  std::function<void(Reply)> save;
+  std::function<void(Reply)> profile;
 
   /// An actor::AdminHandler.
   std::optional<Result<std::string>> operator()(std::string_view line, int cancel_fd) const;

@@ -207,7 +207,11 @@ Result<fs::path> prepare_debugging_step(const ReplayRequest& request) {
                 "--debug is for Python models; --set train.engine=debug stops this one at the "
                 "first operator that returns NaN");
   }
-  TESON_TRY_VOID(job::require(run.config, job::Feature::debugging));
+  if (job::is_script(run.config)) {
+    return fail(ErrorKind::invalid,
+                "--debug: add it to the script's own `teson launch` command instead, with --rewind "
+                "STEP for an earlier checkpoint");
+  }
   TESON_TRY(const auto start, find_start(request, /*may_be_next=*/true));
   SessionOptions options;
   if (start.checkpoint) options.rewind = Rewind{start.step()};

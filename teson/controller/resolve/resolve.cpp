@@ -157,25 +157,6 @@ Result<void> find_pretrained(Draft& draft, const JobRequest& request, Needs need
   return {};
 }
 
-// Does what --start-anew and --rewind need before the run's folder is opened.
-Result<void> choose_start(Draft& draft) {
-  const job::Config& config = draft.config;
-  const SessionOptions& options = draft.options;
-  // Outside the run's folder they are not moved aside with it, and would be resumed from.
-  if (options.start_anew && !config.checkpoint.dir.empty() && has_checkpoint(config)) {
-    return fail(ErrorKind::invalid,
-                "--start-anew does not move the checkpoints in '{}' (checkpoint.dir): "
-                "move them away, or name another folder",
-                config.checkpoint.dir);
-  }
-  draft.folder_options.start_anew = options.start_anew;
-  if (const char* secret = std::getenv(secret_variable)) draft.folder_options.secret = secret;
-  if (!options.rewind)
-    return options.start_anew ? Result<void>() : refuse_unfinished_rewind(config);
-  const auto rewound = rewind_run(config, *options.rewind, draft.folder_options, draft.stop);
-  return rewound ? rewound : fail(rewound.error().in("--rewind"));
-}
-
 // The pod that this one takes the place of may live on for a while, on a machine that the cluster
 // does not reach.
 Result<void> open_folder(Draft& draft) {
@@ -290,12 +271,11 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
   }
   draft.before =
       purpose == Purpose::replay ? config : resumed_config(config, request.options.start_anew);
+  TESON_TRY_VOID(find_origin(draft, steps.launches && purpose != Purpose::dry_run));
   draft.is_resumed = draft.before.has_value();
 
-  if (job::is_script(config) && (request.options.profile || purpose == Purpose::prepare)) {
-    return fail(ErrorKind::invalid,
-                "a script owns its data and its loop: there is nothing to prepare or to --profile");
-  }
+  if (job::is_script(config) && purpose == Purpose::prepare)
+    return fail(ErrorKind::invalid, "a script owns its data, so there is nothing to prepare");
   if (steps.launches) TESON_TRY_VOID(place_job(draft));
   if (const auto found = find_pretrained(draft, request, steps.needs); !found) {
     // The base model may lie on the cluster, or be a run that is still to come.

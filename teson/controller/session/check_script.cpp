@@ -102,7 +102,7 @@ Result<void> compare_runs(job::Config config, SessionOptions options,
   const auto faults = std::exchange(options.faults, {});
   TESON_TRY(half, run_up_to(config, options, half));
   if (half == steps)
-    return fail(ErrorKind::invalid, "--check has found no iteration to restart at; raise --steps");
+    return fail(ErrorKind::invalid, "--check found no iteration to restart at; raise --stop-at");
   TESON_TRY(std::string difference,
             first_difference({plain.run.dir}, {config.run.dir}, /*is_halfway=*/true));
   if (!difference.empty()) {

@@ -12,12 +12,15 @@
 #include <pthread.h>
 #include <unistd.h>
 
+#include "teson/base/file.h"
 #include "teson/base/url.h"
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/console/output.h"
 #include "teson/controller/resolve/resolve.h"
+#include "teson/controller/resolve/unseeded.h"
 #include "teson/controller/session/preflight.h"
 #include "teson/controller/session/signals.h"
+#include "teson/controller/storage/named_checkpoints.h"
 #include "teson/controller/storage/resume.h"
 #include "teson/hosts/worker_program.h"
 #include "teson/job/run_folder.h"
@@ -26,25 +29,53 @@ namespace teson::cluster {
 namespace fs = std::filesystem;
 namespace {
 
-Result<void> link_start(const job::Config& config, const Rewind& rewind, const fs::path& folder) {
+// Empty: from the beginning. A script starts where the same command would resume.
+Result<fs::path> find_debug_start(const job::Config& config, const SessionOptions& options) {
+  if (options.start_anew) return fs::path();
   TESON_TRY(const auto entries, checkpoint_store(config).list());
-  const auto found = std::ranges::find_if(entries, [&](const auto& entry) {
-    return !rewind.step || std::cmp_equal(entry.id.step, *rewind.step);
-  });
-  if (found == entries.end()) {
-    return fail(ErrorKind::invalid, "--rewind: '{}' has no such checkpoint",
-                job::checkpoint_dir(config).string());
+  if (entries.empty() && !options.start_from.empty()) {
+    TESON_TRY(const auto origin, find_checkpoint(options.start_from));
+    return origin.entry.path;
   }
+  if (!options.rewind && (entries.empty() || !job::is_script(config))) return fs::path();
+  const auto step = options.rewind.value_or(Rewind()).step;
+  const auto found = std::ranges::find_if(
+      entries, [&](const auto& entry) { return !step || std::cmp_equal(entry.id.step, *step); });
+  if (found != entries.end()) return is_url(found->path) ? found->path : fs::absolute(found->path);
+  return fail(ErrorKind::invalid, "--rewind: '{}' has no such checkpoint",
+              job::checkpoint_dir(config).string());
+}
+
+Result<void> link_start(const fs::path& checkpoint, const fs::path& folder) {
   std::error_code code;
-  fs::create_directory_symlink(is_url(found->path) ? found->path : fs::absolute(found->path),
-                               folder / "start", code);
+  fs::create_directory_symlink(checkpoint, folder / "start", code);
   if (!code) return {};
   return fail(ErrorKind::failed, "'{}': {}", folder.string(), code.message());
 }
 
+// python/teson/launch/debug.py reads settings.json.
+Result<void> fill_script_folder(job::Config config, const fs::path& start, const fs::path& folder) {
+  if (is_url(start))
+    return fail(ErrorKind::invalid, "--debug cannot read a script's checkpoint in a bucket");
+  std::optional<job::Config> before = resumed_config(config, /*start_anew=*/false);
+  if (!start.empty()) {
+    TESON_TRY(const auto found, find_checkpoint(start));
+    before = found.config;
+  }
+  choose_seed(config, before);
+  config.run.dir = folder.string();
+  config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
+  config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
+  config.cluster.expert_parallel.reset();
+  TESON_TRY_VOID(write_file_atomic(folder / "settings.json", job::python_settings(config)));
+  return write_file_atomic(job::RunPaths{folder}.config(), job::to_toml(config));
+}
+
 Result<void> fill_debug_folder(const job::Config& config, const SessionOptions& options,
                                const fs::path& folder, const std::stop_token& stop) {
-  if (options.rewind) TESON_TRY_VOID(link_start(config, *options.rewind, folder));
+  TESON_TRY(const fs::path start, find_debug_start(config, options));
+  if (!start.empty()) TESON_TRY_VOID(link_start(start, folder));
+  if (job::is_script(config)) return fill_script_folder(config, start, folder);
   TESON_TRY_VOID(resolve_job(config, {Purpose::debug, options, stop, folder}));
   if (stop.stop_requested()) return fail(ErrorKind::aborted, "asked to stop");
   if (const auto unused = unused_keys_warning(config.optimizer); !unused.empty())
@@ -61,7 +92,8 @@ Result<void> exec_python(const fs::path& folder) {
   sigemptyset(&none);
   pthread_sigmask(SIG_SETMASK, &none, nullptr);
   const char* const program = python.program.c_str();
-  ::execl(program, program, "-m", "teson.training.debug", folder.c_str(), nullptr);
+  const char* const module = job::is_script(config) ? "teson.launch.debug" : "teson.training.debug";
+  ::execl(program, program, "-m", module, folder.c_str(), nullptr);
   return fail(ErrorKind::invalid, "model.python: cannot run '{}': {}", program,
               std::generic_category().message(errno));
 }

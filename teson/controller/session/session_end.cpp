@@ -64,7 +64,7 @@ void show_summary(const job::Config& config, const job::RunEnd& end, job::Summar
                                                       : job::format_torchrun_summary(summary));
   if (end.kind == job::EndKind::stopped && summary.checkpoint_step > 0) {
     fmt::print("\nto resume from step {}, run the command again{}\n", summary.checkpoint_step,
-               is_at_step_limit(config, end.step) ? " with more --steps" : "");
+               is_at_step_limit(config, end.step) ? " with a later --stop-at, or none" : "");
   }
   std::fflush(stdout);
 }
@@ -98,6 +98,9 @@ void tell_finished(const job::Config& config, const job::RunPaths& paths,
     console::tell("this run's script has ended. To run it again from its start: --start-anew\n");
     if (const std::int64_t step = newest_checkpoint_step(config); step > 0)
       console::tell("To repeat only its end, and write its files: --rewind {}\n", step);
+  } else if (job::is_script(config)) {
+    console::tell("this run has done its {} steps. To train on, give a later --stop-at, or none\n",
+                  summary.steps);
   } else {
     console::tell(
         "this run has done its {} steps. To train on, give more: --steps {}. To begin "

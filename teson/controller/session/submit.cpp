@@ -88,6 +88,7 @@ Result<void> complete_workload(Submission& submission, const SessionOptions& opt
   if (config.train.device == automatic) presumed.train.device = gpus > 0 ? cuda : cpu;
   submission.grace = expected_grace(presumed);
   submission.words = words_for_job(options, config);
+  if (!options.start_from.empty()) append(submission.words, {"--start-from", options.start_from});
   if (options.rewind) {
     const auto step = options.rewind->step;
     append(submission.words, {"--rewind", step ? std::to_string(*step) : "latest"});

@@ -1,7 +1,9 @@
 #include "teson/controller/storage/rewind.h"
 
 #include <algorithm>
+#include <cerrno>
 #include <cmath>
+#include <fstream>
 #include <set>
 #include <string>
 #include <vector>
@@ -32,14 +34,20 @@ constexpr const char* rewind_marker = "rewind.unfinished";
 constexpr std::uint64_t incarnation_stride = 1000;
 
 bool is_amendment(const job::ConfigKey& key) {
-  return key.amendable || key.name == "train.steps" || key.name == "train.epochs";
+  return key.amendable || key.name == "train.steps" || key.name == "train.epochs" ||
+         key.name == "script.command";
 }
 
 std::vector<std::string> amendments(const job::Config& before, const job::Config& after) {
   std::vector<std::string> changes;
   for (const job::ConfigKey& key : job::config_keys()) {
     if (!is_amendment(key) || key.read(before) == key.read(after)) continue;
-    if (key.name == "train.steps" && after.train.epochs) continue;
+    if (key.name == "train.steps" && (after.train.epochs || job::is_script(after))) continue;
+    if (key.name == "script.command") {  // The arguments may hold secrets.
+      if (job::public_config(before).script.command != job::public_config(after).script.command)
+        changes.emplace_back("with other arguments");
+      continue;
+    }
     changes.push_back(fmt::format("{} from {} to {}", key.name, job::toml_value(key.read(before)),
                                   job::toml_value(key.read(after))));
   }
@@ -58,47 +66,18 @@ auto method_groups(const job::Config& config) {
   return groups;
 }
 
-Result<void> check_amendments(const job::Config& saved, const job::Config& config,
-                              std::int64_t step) {
-  for (const auto& difference : job::config_difference(saved, config)) {
-    if (job::find_key(difference.key)->amendable) continue;
-    return fail(ErrorKind::invalid,
-                "{} cannot change from {} to {}; start a new run with train.init_from",
-                difference.key, difference.left, difference.right);
-  }
-  if (method_groups(saved) != method_groups(config)) {
-    return fail(ErrorKind::invalid,
-                "optimizer.groups cannot change a parameter's method; keep the "
-                "groups that name one, and add others after them");
-  }
-  auto steps = static_cast<double>(config.train.steps);
-  if (config.train.epochs && saved.train.epochs)
-    steps = std::ceil(static_cast<double>(saved.train.steps) * *config.train.epochs /
-                      *saved.train.epochs);
-  if (steps <= static_cast<double>(step)) {
-    return fail(ErrorKind::invalid,
-                "nothing is left to train after step {} of {:.0f}; give more with --steps", step,
-                steps);
-  }
-  TESON_TRY(const auto before, job::SkippedBatches::parse(saved.data.skip_batches));
-  TESON_TRY(const auto after, job::SkippedBatches::parse(config.data.skip_batches));
-  if (before.agrees_until(step, after)) return {};
-  return fail(ErrorKind::invalid,
-              "data.skip_batches differs within the first {} batches, which step {} has "
-              "passed; keep those as {}, or rewind further",
-              before.batch_of(step), step, job::toml_value(saved.data.skip_batches));
-}
-
+// A line that is damaged, or that a live run is still writing, is left out.
 template <typename Record>
-Result<void> keep_until(std::int64_t step, const fs::path& path,
-                        Result<std::vector<Record>> (*read)(const fs::path&)) {
-  TESON_TRY_VOID(job::set_aside_damaged_lines<Record>(path));
-  TESON_TRY(const auto records, read(path));
+Result<void> copy_lines_until(std::int64_t step, const fs::path& from, const fs::path& to,
+                              Result<Record> (*parse)(std::string_view)) {
+  std::ifstream file(from);
+  if (!file && file_exists(from)) return fail_errno("read", from, errno);
   std::string lines;
-  for (const Record& record : records) {
-    if (record.step <= step) lines += job::to_json(record) + '\n';
+  for (std::string line; std::getline(file, line);) {
+    if (const auto record = parse(line); record && record->step <= step) lines += line + '\n';
   }
-  return write_file_atomic(path, lines);
+  if (file.bad()) return fail_errno("read", from, errno);
+  return write_file_atomic(to, lines);
 }
 
 // The steps that the run was rewound to, in order.
@@ -143,10 +122,9 @@ class Rewinder {
         TESON_TRY_VOID(storage.rename(entry.path, root_ / archive_ / entry.path.filename()));
     }
     TESON_TRY_VOID(storage.sync_folder(root_));
-    TESON_TRY_VOID(keep_until(step, paths_.metrics(), job::read_step_records));
-    TESON_TRY_VOID(keep_until(step, paths_.ledger(), job::read_ledger));
+    TESON_TRY_VOID(copy_records_until(step, paths_, paths_));
     TESON_TRY_VOID(disk_.remove(paths_.summary()));
-    TESON_TRY_VOID(record(step, amendments(saved, config_)));
+    TESON_TRY_VOID(record(step, describe_amendments(saved, config_)));
     TESON_TRY_VOID(write_file_atomic(paths_.config(), job::to_toml(config_)));
     TESON_TRY_VOID(disk_.remove(paths_.dir / rewind_marker));
     return disk_.sync_folder(paths_.dir);
@@ -198,14 +176,12 @@ class Rewinder {
     return disk_.rename(partial, paths_.dir / archive_);
   }
 
-  Result<void> record(std::int64_t step, const std::vector<std::string>& changes) const {
+  Result<void> record(std::int64_t step, const std::string& changes) const {
     const job::EventRecord event{.kind = job::EventKind::rewound,
                                  .wall_ns = wall_ns(),
                                  .at = now(),
                                  .step = step,
-                                 .cause = changes.empty()
-                                              ? "with the settings of that checkpoint"
-                                              : fmt::format("{}", fmt::join(changes, "; "))};
+                                 .cause = changes};
     TESON_TRY(auto events, job::RecordWriter::open(paths_.events()));
     TESON_TRY_VOID(events.write(event));
     console::tell(
@@ -223,6 +199,50 @@ class Rewinder {
 };
 
 }  // namespace
+
+Result<void> check_amendments(const job::Config& saved, const job::Config& config,
+                              std::int64_t step) {
+  for (const auto& difference : job::config_difference(saved, config)) {
+    if (is_amendment(*job::find_key(difference.key))) continue;
+    return fail(ErrorKind::invalid, "{} cannot change from {} to {}; {}", difference.key,
+                difference.left, difference.right,
+                job::is_script(config) ? "give the same value, or start a new run"
+                                       : "start a new run with train.init_from");
+  }
+  if (method_groups(saved) != method_groups(config)) {
+    return fail(ErrorKind::invalid,
+                "optimizer.groups cannot change a parameter's method; keep the "
+                "groups that name one, and add others after them");
+  }
+  auto steps = static_cast<double>(config.train.steps);
+  if (config.train.epochs && saved.train.epochs)
+    steps = std::ceil(static_cast<double>(saved.train.steps) * *config.train.epochs /
+                      *saved.train.epochs);
+  if (steps <= static_cast<double>(step)) {
+    return fail(ErrorKind::invalid,
+                "nothing is left to train after step {} of {:.0f}; give more with {}", step, steps,
+                job::is_script(config) ? "--stop-at" : "--steps");
+  }
+  TESON_TRY(const auto before, job::SkippedBatches::parse(saved.data.skip_batches));
+  TESON_TRY(const auto after, job::SkippedBatches::parse(config.data.skip_batches));
+  if (before.agrees_until(step, after)) return {};
+  return fail(ErrorKind::invalid,
+              "data.skip_batches differs within the first {} batches, which step {} has "
+              "passed; keep those as {}, or rewind further",
+              before.batch_of(step), step, job::toml_value(saved.data.skip_batches));
+}
+
+std::string describe_amendments(const job::Config& saved, const job::Config& config) {
+  const std::vector<std::string> changes = amendments(saved, config);
+  if (changes.empty()) return "with the settings of that checkpoint";
+  return fmt::format("{}", fmt::join(changes, "; "));
+}
+
+Result<void> copy_records_until(std::int64_t step, const job::RunPaths& from,
+                                const job::RunPaths& to) {
+  TESON_TRY_VOID(copy_lines_until(step, from.metrics(), to.metrics(), job::parse_step_record));
+  return copy_lines_until(step, from.ledger(), to.ledger(), job::parse_ledger_line);
+}
 
 std::string rewind_archive(std::size_t number) {
   return fmt::format("before-rewind-{}", number);

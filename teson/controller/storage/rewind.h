@@ -12,7 +12,7 @@
 
 namespace teson::cluster {
 
-/// The argument of `teson train --rewind`.
+/// The argument of --rewind.
 struct Rewind {
   std::optional<std::int64_t> step;  ///< unset: the newest checkpoint
 };
@@ -25,6 +25,16 @@ struct Rewind {
 /// call does nothing, so that a scheduler may restart the command.
 Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
                         const job::RunFolderOptions& options, const std::stop_token& stop);
+
+/// `invalid` unless a run with `config` can go on from the checkpoint of `step`, which was written
+/// with `saved`.
+Result<void> check_amendments(const job::Config& saved, const job::Config& config,
+                              std::int64_t step);
+/// Says for the user in what such a run differs. It shows no argument of a script.
+std::string describe_amendments(const job::Config& saved, const job::Config& config);
+/// Replaces the metrics and the ledger of `to` by those that `from` has up to `step`.
+Result<void> copy_records_until(std::int64_t step, const job::RunPaths& from,
+                                const job::RunPaths& to);
 
 /// The name of the folders that hold what the rewind of this number, from 1, has abandoned.
 std::string rewind_archive(std::size_t number);

@@ -30,6 +30,9 @@ constexpr std::int64_t profile_warmup_steps = 2, profile_default_steps = 3, prof
 constexpr std::int64_t trace_spans_planned = 1'000'000, trace_spans_max = 2'000'000;
 constexpr std::int64_t report_spans_min = 32;
 constexpr Duration report_patience = std::chrono::seconds(5);
+// A script reads torch's trace only after its last step.
+constexpr Duration script_report_patience = std::chrono::seconds(60);
+constexpr double order_seconds = 0.5;  // until all workers have an order
 
 class MonotonicClock final : public job::ControllerClock {
  public:
@@ -215,9 +218,16 @@ Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& want
   return range.size() > 0 ? std::optional(range) : std::nullopt;
 }
 
+job::StepRange next_steps_to_profile(std::int64_t step, double seconds) {
+  const auto meanwhile = static_cast<std::int64_t>(order_seconds / std::max(seconds, 1e-4));
+  const std::int64_t first = step + 2 + meanwhile;
+  return {first, first + profile_default_steps - 1};
+}
+
 ProfileCollector::ProfileCollector(const job::Config& config, const job::RunPaths& paths,
                                    job::StepRange steps, actor::Hosting& system)
-    : files_(std::make_shared<Files>(paths, config.cluster)) {
+    : files_(std::make_shared<Files>(paths, config.cluster)),
+      patience_(job::is_script(config) ? script_report_patience : report_patience) {
   const std::int64_t reports = steps.size() * config.cluster.workers();
   order_.steps = steps;
   order_.spans_max =
@@ -230,7 +240,7 @@ void ProfileCollector::committed(std::int64_t step) {
   step = std::min(step, order_.steps.last);
   if (step < order_.steps.first || step <= newest_step_) return;
   newest_step_ = step;
-  overdue_ = now() + report_patience;
+  overdue_ = now() + patience_;
 }
 
 bool ProfileCollector::is_due() const {
@@ -239,7 +249,7 @@ bool ProfileCollector::is_due() const {
 }
 
 std::string ProfileCollector::finish() {
-  files_->wait_for(newest_step_, overdue_);
+  files_->wait_for(newest_step_, std::min(overdue_, now() + report_patience));
   return files_->finish(order_.steps, newest_step_);
 }
 

@@ -15,7 +15,7 @@
 
 namespace teson::cluster {
 
-/// What `teson train --profile` asks for.
+/// What --profile asks for.
 struct ProfileWanted {
   std::optional<job::StepRange> steps;  ///< unset: a few, after the session's first ones
 };
@@ -27,6 +27,9 @@ Result<job::StepRange> parse_step_range(std::string_view text);
 /// if they are over; `invalid` if the run never gets to them.
 Result<std::optional<job::StepRange>> steps_to_profile(const ProfileWanted& wanted,
                                                        std::int64_t done, std::int64_t steps);
+
+/// The first steps that workers can still record, if they have just committed `step` in `seconds`.
+job::StepRange next_steps_to_profile(std::int64_t step, double seconds);
 
 /// Gathers the workers' recordings into the run's profile.json and profile.txt. It streams the
 /// trace to disk on a thread of its own, and keeps only sums. Nothing that goes wrong here stops
@@ -52,6 +55,7 @@ class ProfileCollector {
 
   std::shared_ptr<Files> files_;
   job::ProfileOrder order_;
+  Duration patience_;             ///< for the reports of a step
   std::int64_t newest_step_ = 0;  ///< of those to record that are committed
   Instant overdue_{};             ///< its reports
 };

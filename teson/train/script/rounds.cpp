@@ -269,6 +269,7 @@ Result<void> Rounds::follow_at_boundary() {
 }
 
 Result<void> Rounds::boundary() {
+  boundary_step_ = replica_.state().step;
   if (stopped_) return replica_.state().step > stopped_->step ? Failure(end({})) : Result<void>();
   if (catch_up_.is_following()) return in_any_epoch([this] { return follow_at_boundary(); });
   if ((outcome_ && outcome_->stop) || replica_.state().step >= replica_.config().train.steps)
@@ -283,12 +284,16 @@ Result<void> Rounds::boundary() {
 
 // It enters no epoch, since the others may have passed the boundary before they heard of one.
 Result<void> Rounds::at_boundary() {
-  if (std::exchange(outcome_, std::nullopt).value().checkpoint) {
+  const bool is_due = std::exchange(outcome_, std::nullopt).value().checkpoint;
+  const bool may_raise = boundary_step_ == save_step_ && !step_.has_diverged();
+  if (is_due || may_raise) {
     options_.requests->checkpoint = false;
+    if (may_raise) TESON_TRY_VOID(checkpointer_.wait());
     if (holders_.leads()) checkpointer_.start(holders_.epoch());
     const auto reclaimed = checkpointer_.reclaim_state();
     checkpointer_.recall_state();
     TESON_TRY_VOID(reclaimed);
+    if (may_raise) TESON_TRY_VOID(checkpointer_.wait());
   }
   if (!holders_.is_connected() || committed_in_ != holders_.epoch().epoch) return {};
   if (holders_.has_learners()) {

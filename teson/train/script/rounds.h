@@ -42,6 +42,11 @@ class Rounds {
   /// a rehearsal.
   Error end(Claims claims);
 
+  /// Has the boundary after this step saved before the script goes on, since it may raise there.
+  void save_at(std::int64_t step) { save_step_ = step; }
+  /// The step of the latest boundary, or else the one that the script has started from.
+  std::int64_t boundary_step() const { return boundary_step_; }
+
   /// As of the latest round, or of the running one.
   bool leads() const { return holders_.leads() && replica_.group().leads(); }
   bool is_following() const { return catch_up_.is_following(); }
@@ -49,6 +54,7 @@ class Rounds {
   /// record what a resumed run must reproduce. That step does not count, and any failure ends it.
   const std::optional<job::RunEnd>& stopped() const { return stopped_; }
   bool has_taken_last_step() const { return has_taken_last_step_; }
+  int replicas() { return static_cast<int>(holders_.epoch().members.size()); }
   std::uint64_t incarnation() { return holders_.epoch().incarnation; }
 
  private:
@@ -81,6 +87,8 @@ class Rounds {
   Checkpointer checkpointer_;
   std::optional<job::RunEnd> stopped_;
   bool has_taken_last_step_ = false;
+  std::int64_t save_step_ = 0;
+  std::int64_t boundary_step_ = replica_.state().step;
   std::optional<Instant> stepped_at_;         ///< of the latest step, taken or followed
   bool has_new_holders_ = false;              ///< since that step
   bool is_new_epoch_ = false;                 ///< no round has been computed in it yet

@@ -30,20 +30,15 @@ Result<SavedState> ScriptReplica::load(checkpoint::Reader checkpoint) {
   // other values on the way there. With another chain this one is a learner among them.
   state_.chain = mix({state_.chain});
   const auto reader = std::make_shared<checkpoint::Reader>(std::move(checkpoint));
-  // It was whole when it was chosen. If it no longer is, the next try will pass over it.
-  const auto read = [reader](const char* section, std::uint64_t offset, std::span<std::byte> into) {
-    const auto done = reader->read(section, offset, into);
-    return done ? done : fail(ErrorKind::failed, done.error().message);
-  };
   std::vector sizes{reader->section_bytes(script_section).value_or(0)};
   if (const auto bytes = reader->section_bytes(parts_section)) {
     sizes.resize(*bytes / sizeof(std::uint64_t));
-    TESON_TRY_VOID(read(parts_section, 0, std::as_writable_bytes(std::span(sizes))));
+    TESON_TRY_VOID(reader->read(parts_section, 0, std::as_writable_bytes(std::span(sizes))));
   }
   SavedState parts;
   for (std::uint64_t begin = 0; const std::uint64_t size : sizes) {
     parts.push_back({size, [=](std::uint64_t offset, std::span<std::byte> into) {
-                       return read(script_section, begin + offset, into);
+                       return reader->read(script_section, begin + offset, into);
                      }});
     begin += size;
   }

@@ -32,7 +32,7 @@ from .peak import Microbatch
 class Layout(NamedTuple):
     replicas: int
     shards: int
-    lanes: int  # the option --lanes
+    lanes: int  # the option --torchrun-ranks
     window_mb: float | None
 
 

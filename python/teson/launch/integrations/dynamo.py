@@ -17,6 +17,7 @@ import torch
 
 from teson.common.imports import collect_garbage_rarely
 from teson.launch.compat import DYNAMO, INDUCTOR, SYMPY
+from teson.launch.profiling import recorder
 from teson.launch.runtime import determinism
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.tensor import segments
@@ -40,6 +41,7 @@ def adapt(is_sharded: bool) -> None:
 
     @DYNAMO.wrap("torch._dynamo.output_graph:OutputGraph.call_user_compiler")
     def compile_graph(original: Any, output: Any, *arguments: Any) -> Any:
+        recorder.current.has_compiled = True
         backend = output.compiler_fn
         if is_sharded and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             _leave_out_cuda_graphs()

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import functools
 import os
+import shutil
+import tempfile
 from collections.abc import Iterable
+from pathlib import Path
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from teson.common.replacing import replacing
 from teson.common.vector_math import choose_vector_kernels
 from teson.launch import NEVER_JOINED, Unsupported
 from teson.launch.compat import SPLIT_TORCH, TORCH, TORCH_SHARDED, Dependency, Original
@@ -50,6 +54,7 @@ def adapt(seed: int, is_sharded: bool) -> None:
     )
     journal_loaders(TORCH, "torch.utils.data:DataLoader")
     adapt_saving()
+    _adapt_profiler()
     clip_by_expert()
     if is_sharded:
         _adapt_to_shards()
@@ -65,6 +70,38 @@ def adapt(seed: int, is_sharded: bool) -> None:
 def adapt_saving() -> None:
     TORCH.wrap("torch:save")(_save)
     TORCH.wrap("torch:load")(_load)
+
+
+def _adapt_profiler() -> None:
+    """Lets the script's own profiler run, and write its trace although other workers do too."""
+
+    @TORCH.wrap("torch.autograd.profiler:profile.__init__")
+    def initialize(original: Original, /, *arguments: object, **keywords: object) -> None:
+        from teson.launch.profiling import recorder
+
+        recorder.current.yield_to_script()
+        original(*arguments, **keywords)
+
+    @TORCH.wrap("torch.autograd.profiler:profile.__exit__")
+    def leave(original: Original, /, *arguments: object) -> object:
+        from teson.launch.profiling import recorder
+
+        recorder.current.has_rival = False
+        return original(*arguments)
+
+    if process.current and process.current.has_peers:
+        TORCH.wrap("torch.profiler:profile.export_chrome_trace")(_export_trace)
+
+
+def _export_trace(
+    export: Original, profiler: object, path: str, *others: object, **keywords: object
+) -> None:
+    """torch would write to a temporary name that is the same on all workers."""
+    with tempfile.TemporaryDirectory() as folder:
+        own = os.path.join(folder, os.path.basename(path))
+        export(profiler, own, *others, **keywords)
+        with open(own, "rb") as source, replacing(Path(path), is_shared=True) as target:
+            shutil.copyfileobj(source, target)
 
 
 def _save(original: Original, obj: object, f: Any, *others: object, **keywords: object) -> None:

@@ -170,7 +170,7 @@ def _choice(runner: StepRunner | None, key: object, waits: bool) -> AbstractCont
     is_first = process.worker().is_first_worker
     if not runner or not runner.script.has_joined:
         return _on_first(key) if waits else nullcontext(Turn.of(is_first))
-    if not runner.is_live or process.worker().replayed_step:
+    if not runner.is_live or (process.worker().replayed_step and not process.worker().is_debugged):
         # This worker only repeats a part of the script that the run has been through.
         return nullcontext(Turn.OTHER)
     if not waits:

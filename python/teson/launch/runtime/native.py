@@ -66,6 +66,23 @@ class WorkerStatus(ctypes.Structure):
         ("leads", c_bool),
         ("follows", c_bool),
         ("rehearses", c_bool),
+        ("first_profiled", c_int64),
+        ("last_profiled", c_int64),
+    ]
+
+
+class Span(ctypes.Structure):
+    """The layout of profile::Span in C++."""
+
+    _fields_ = [
+        ("begin_ns", c_int64),
+        ("end_ns", c_int64),
+        ("bytes", c_int64),
+        ("name", ctypes.c_uint32),
+        ("module", ctypes.c_uint32),
+        ("shapes", ctypes.c_uint32),
+        ("track", ctypes.c_uint16),
+        ("kind", ctypes.c_uint8),
     ]
 
 
@@ -125,6 +142,8 @@ def declare(library: ctypes.CDLL) -> None:
         "leave_guard": (None, c_uint64),
         "boundary": (None,),
         "end": (None, c_char_p),
+        "raised": (None, c_char_p),
+        "begins_branch": (c_bool,),
         "fail": (None, c_char_p, c_bool),
         "note": (None, c_char_p),
         "standing": (None, POINTER(WorkerStatus)),
@@ -136,6 +155,7 @@ def declare(library: ctypes.CDLL) -> None:
         "still_waiting": (None,),
         "host_memory": (c_int64,),
         "validation_loss": (None, c_double),
+        "profiled": (None, c_int64, c_char_p, POINTER(Span), c_size_t),
         "served": (None, c_int64, c_double, c_bool),
     }.items():
         function = getattr(library, f"teson_script_{name}")

@@ -9,19 +9,21 @@ import gc
 import io
 import json
 import os
+import re
 import shlex
 import subprocess
 import threading
 import time
 import traceback
 from collections.abc import Callable
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Any, NoReturn
 
 from teson.common.imports import collect_garbage_rarely
 from teson.common.library import observe_nondeterminism, serve_stacks
 from teson.common.problems import words_of
 from teson.launch import Refusal, Unsupported
+from teson.launch.calls import may_be_transient
 from teson.notices import Notice, show
 from teson.program import LIBRARY
 from teson.replay import replayed_step
@@ -35,10 +37,13 @@ from .output import Output
 CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
 # A faulty host does not cause these errors.
 _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
+_DEVICE_FAULT = re.compile(r"\b(CUDA|HIP|NCCL|cuDNN|cuFFT) error")
 
 
 class Process:
     """A worker's connection to the controller, its settings, and its place in the run."""
+
+    is_debugged = False  # Under --debug, it has no controller.
 
     def __init__(self) -> None:
         observe_nondeterminism()
@@ -118,11 +123,7 @@ class Process:
         elif isinstance(error, SystemExit):
             message = f"the script has exited with {error.code!r}"
         else:
-            # The traceback starts in the script, as it would under plain `python`.
-            trace = error.__traceback__
-            while trace and trace.tb_next and _is_ours(trace.tb_frame):
-                trace = trace.tb_next
-            lines = traceback.format_exception(type(error), error, trace)
+            lines = traceback.format_exception(type(error), error, from_script_on(error))
             self.output.print_traceback("".join(lines))
             message = words_of(error)
         if self.is_restarting and not isinstance(error, Refusal):
@@ -144,6 +145,8 @@ class Process:
         elif is_deterministic() and "determinis" in message.lower() and "--" not in message:
             # FlashAttention 3, for example, refuses some shapes in deterministic mode.
             message += " (`teson launch --no-deterministic` allows any kernel)"
+        if _may_be_bug(error) and "serves_calls=true" not in self.settings["script.options"]:
+            self.library.teson_script_raised(words_of(error).encode(errors="replace"))
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
         raise AssertionError  # That call never returns.
 
@@ -197,6 +200,23 @@ def run_exit_handlers() -> None:
             # The file may be closed, or a broken pipe.
             with contextlib.suppress(OSError, ValueError):
                 each.flush()
+
+
+def from_script_on(error: BaseException) -> TracebackType | None:
+    """Returns the traceback that starts in the script, as it would under plain `python`."""
+    trace = error.__traceback__
+    while trace and trace.tb_next and _is_ours(trace.tb_frame):
+        trace = trace.tb_next
+    return trace
+
+
+def _may_be_bug(error: BaseException) -> bool:
+    """Whether the script would raise this again on any host. torch raises a plain RuntimeError for
+    some faults of a GPU's libraries."""
+    if not isinstance(error, Exception) or isinstance(error, Refusal):
+        return False
+    is_of_device = type(error).__name__ == "AcceleratorError" or _DEVICE_FAULT.search(str(error))
+    return isinstance(error, FileNotFoundError) or not (is_of_device or may_be_transient(error))
 
 
 def _is_ours(frame: FrameType) -> bool:

@@ -10,6 +10,7 @@ import torch
 
 from teson.launch import Refusal, StateDict
 from teson.launch.data.tape import TapedIterator
+from teson.launch.export.recipes import recipes_of
 from teson.launch.graph import kinds
 from teson.launch.graph.constants import are_same, is_immutable
 from teson.launch.graph.digests import digest_of
@@ -25,7 +26,6 @@ from teson.notices import AsUnderTorchrun, NotChecked
 from .graph.originals import ActorOriginals, Changed
 from .graph.reader import ActorReader
 from .graph.writer import ActorWriter, is_resource
-from .stored import recipe_of
 from .updates import UpdateCounts
 
 _READS_MAX = 100_000
@@ -135,7 +135,7 @@ class ActorState(UncomparedState):
     def prepare_save(self) -> None:
         self._graph = self._written().result()
         modules = self._registry.of_type(torch.nn.Module)
-        self._recipes = {name: recipe_of(module) for name, module in modules.items()}
+        self._recipes = recipes_of(modules)
 
     def state_dict(self) -> StateDict:
         return {

@@ -14,6 +14,7 @@ import torch
 
 from teson.launch import current
 from teson.launch.calls import Call, Outcome, may_be_transient
+from teson.launch.export.recipes import stays_in_fp32
 from teson.launch.graph.digests import Digest, digest_of
 from teson.launch.runtime import determinism, process, randomness
 from teson.launch.state.values import hash_text, map_leaves
@@ -26,7 +27,6 @@ from teson.notices import NotChecked
 from .actor_state import ActorState
 from .appends import Appends
 from .changes import ChangeWatch
-from .stored import stays_in_fp32
 from .updates import version_of
 
 __all__ = [
@@ -238,6 +238,7 @@ class ServingWorker:
         except Exception as error:
             if not call.is_answer(error) or (is_journaled and _is_from_optimizer(error)):
                 raise
+            self._workers.examine(error)
             self._clear_gradients_again()
             trainable = self._runner.registry.trainable() if call.outcome.gradients else ()
             if any(each.grad is not None for each in trainable):

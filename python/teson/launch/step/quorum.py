@@ -19,6 +19,8 @@ from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
+from teson.launch.profiling import recorder
+from teson.launch.profiling.recorder import Phase
 from teson.launch.runtime import determinism, native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.journals import blocks, rollback
@@ -179,6 +181,13 @@ class Quorum(Workers):
         return ValueReader(self._library.teson_script_read, sizes, self.device, group)
 
     def resume(self, saved: ValueReader) -> None:
+        self.begins_branch = self._library.teson_script_begins_branch()
+        if self.begins_branch:  # It has no witness, and is meant to differ.
+            self.applies_edits = True
+            changes = settings.changes(saved.skeleton["settings"], self._settings)
+            self._witness.warnings += map(Accepted, changes.values())
+            self._process.output.is_replaying = True
+            return
         if edits := describe_edits(self._sources, saved.skeleton["sources"]):
             self._library.teson_script_note(f" (note: {edits})".encode(errors="replace"))
             self._witness.warnings.append(NotChecked(edits))
@@ -230,7 +239,12 @@ class Quorum(Workers):
             self._flush_warnings(speaks=True)
         self._logs.flush(self._is_repeated)
         self._name_appends()
-        self._library.teson_script_boundary()
+        step = self.step + self.empty_steps
+        if step >= self._process.settings["train.steps"]:  # The run stops within the boundary.
+            recorder.current.finish(step)
+        recorder.current.at_boundary(step, self._profiled, self._script.models)
+        with recorder.current.phase(Phase.BOUNDARY):
+            self._library.teson_script_boundary()
         self._lent = []
         self._refresh_status()
         self._logs.flush(self._is_repeated)
@@ -242,6 +256,7 @@ class Quorum(Workers):
         self._logs.add(objects)
 
     def leave_loop(self) -> None:
+        recorder.current.finish(self.step + self.empty_steps)
         self._witness.close()
         self._end_rehearsal_if_over()
 
@@ -339,7 +354,8 @@ class Quorum(Workers):
 
     def _run(self, round_: Round, digests: list[int]) -> list[bytes]:
         with writer.current.in_round(self._rounds + 1) if writer.current else nullcontext():
-            return self._run_natively(round_, digests)
+            with recorder.current.phase(Phase.ROUND):
+                return self._run_natively(round_, digests)
 
     def _run_natively(self, round_: Round, digests: list[int]) -> list[bytes]:
         """Passes a round to the native side, and returns the items' results.
@@ -459,6 +475,7 @@ class Quorum(Workers):
         self.leads = status.leads
         self._process.is_following = status.follows
         self.rehearses = status.rehearses
+        self._profiled = range(status.first_profiled, status.last_profiled + 1)
         self._process.output.move_on(status.incarnation, self._rounds, self.leads)
         if writer.current and self.has_leader:
             writer.current.set_leads(self.leads and not self.rehearses, repeats_block)
@@ -477,11 +494,13 @@ class Quorum(Workers):
 
     def _native_callback(self, name: str) -> Callable[..., None]:
         """Wraps a method of native.CALLBACKS."""
+        is_in_round = name in ("on_compute", "on_take_gradient", "on_digests")
 
         def call(*arguments: Any) -> None:
             was_in_callback = self._is_in_callback
             self._is_in_callback = True
-            answer = getattr(self, name)(*arguments)
+            with recorder.current.phase(Phase.BOOKKEEPING) if is_in_round else nullcontext():
+                answer = getattr(self, name)(*arguments)
             self._is_in_callback = was_in_callback
             if answer is not None:
                 self._library.teson_script_answer(answer, len(answer))

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import torch
 
-from teson.launch import Refusal
+from teson.launch import NamedObjects, Refusal
 from teson.launch.calls import Call
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.runtime.native import StepMetrics
@@ -149,6 +149,7 @@ class Script(Protocol):
     def save(self) -> Any: ...
     def weights_sha256(self) -> str: ...
     def trainable(self) -> TensorNames: ...
+    def models(self) -> NamedObjects: ...
 
 
 class Workers:
@@ -161,6 +162,7 @@ class Workers:
     may_restart = False
     has_leader = True  # The workers choose a leader in their first round.
     applies_edits = False  # The script's settings take the place of the saved ones.
+    begins_branch = False  # The saved state is another run's.
     rehearses = False  # The run has stopped, and this step only makes a witness.
     replayed_step: int | None = None  # the step that `teson replay` explains
     has_witnesses = True  # A replicated actor has none: its journal checks a resume.
@@ -217,7 +219,7 @@ class Workers:
         return Version.LATEST
 
     def first_count(self) -> int:
-        """Returns the run's `items_at_once` when it first started, or 1 under `--lanes`."""
+        """Returns the run's `items_at_once` at its first start, or 1 under `--torchrun-ranks`."""
         return 1
 
     def broadcast(self, round_: Round) -> list[bytes]:
@@ -252,6 +254,9 @@ class Workers:
             return
         with self.ending_at_refusal():
             raise Refusal(f"{problem}. To go on regardless, give --accept-changes")
+
+    def examine(self, error: Exception) -> None:
+        """A replicated actor's call has raised this error, which its caller is about to get."""
 
     def warn(self, notice: Notice) -> None:
         """Shows a warning that the other workers may not have."""
@@ -297,7 +302,9 @@ class Workers:
         allocate = functools.partial(
             torch.empty, round_.elements, dtype=torch.float32, device=self.device
         )
-        total, values = sum_in_order(count, LANES_DEFAULT, round_.compute, allocate)
-        round_.take_gradient(total, values)
-        self.step += 1
+        total, values = sum_in_order(count, self.lanes_max, round_.compute, allocate)
+        if round_.take_gradient(total, values).is_empty:
+            self.empty_steps += 1
+        else:
+            self.step += 1
         return values

@@ -18,6 +18,8 @@ from teson.launch import NamedObjects, Refusal, Unsupported, compat
 from teson.launch.data.dealing.batches import DeferredBatch
 from teson.launch.data.dealing.dealer import Dealer
 from teson.launch.data.loaders import journal_of
+from teson.launch.profiling import recorder
+from teson.launch.profiling.recorder import Phase
 from teson.launch.runtime import randomness
 from teson.launch.runtime.call_site import caller, location, source_line
 from teson.launch.splitting.items import run_split
@@ -145,7 +147,7 @@ class StepRunner:
 
         Every worker calls it with equal items, between two boundaries of a loop. It returns once
         the step is committed, whichever workers die meanwhile."""
-        with self.workers.ending_at_refusal():
+        with self.workers.ending_at_refusal(), recorder.current.phase(Phase.BOOKKEEPING):
             return self._step(function, items, overlap, steps_left)
 
     def _step(
@@ -208,10 +210,12 @@ class StepRunner:
         return values
 
     def _run_item(self, kind: RoundKind, function: Callable[[int], T], index: int) -> T:
-        if self.workers.split_degree == 1 or kind == RoundKind.once:
-            return function(index)
-        models = self.registry.of_type(torch.nn.Module).values()
-        return run_split(partial(function, index), models, trains=kind == RoundKind.accumulate)
+        trains = kind == RoundKind.accumulate
+        with recorder.current.phase(Phase.PASS if trains else Phase.OTHER_ITEM):
+            if self.workers.split_degree == 1 or kind == RoundKind.once:
+                return function(index)
+            models = self.registry.of_type(torch.nn.Module).values()
+            return run_split(partial(function, index), models, trains=trains)
 
     def may_deal(self) -> bool:
         """Whether a loader that is read from here on may yield DeferredBatches."""
@@ -227,8 +231,12 @@ class StepRunner:
 
         Returns all results. `identity` is a digest of the items' indices."""
         claims: Claims = {"call": "the loading of a step's batches", "their indices": identity}
-        items = [None] * count
-        return self.script.load(Round(RoundKind.load, claims, items, lambda x: load(x.number)))
+
+        def compute(item: Item) -> bytes:
+            with recorder.current.phase(Phase.LOADING):
+                return load(item.number)
+
+        return self.script.load(Round(RoundKind.load, claims, [None] * count, compute))
 
     def _load_input(self, items: list[Any], effects: SideEffects, item: Item) -> bool:
         """Loads a deferred item. Returns whether its batch equals the one that its owner has."""

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar
 
-from teson.launch import Refusal
+import torch
+
+from teson.launch import NamedObjects, Refusal
 from teson.launch.calls import Call
 from teson.launch.data import accelerators
 from teson.launch.data.dealing.dealer import Dealer
+from teson.launch.export.recipes import recipes_of
 from teson.launch.files import private_copies, results
 from teson.launch.graph.kept_data import without_data
 from teson.launch.runtime import process, randomness
@@ -275,6 +278,7 @@ class ScriptState:
             "random": randomness.get_state(),
             "files": results.current.checksums() if results.current else {},
             "kept": kept,
+            "recipes": recipes_of(self.models()),
             "structure": self._registry.save_structure(kept),
             "surroundings": surroundings,
             "retired": {name: each.save() for name, each in self._registry.retired().items()},
@@ -318,3 +322,6 @@ class ScriptState:
 
     def trainable(self) -> TensorNames:
         return self._registry.trainable()
+
+    def models(self) -> NamedObjects:
+        return self._registry.of_type(torch.nn.Module)

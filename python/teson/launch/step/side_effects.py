@@ -253,6 +253,7 @@ class SideEffects:
                 return
             if not (self.workers.call and self.workers.call.is_answer(error)):
                 raise
+            self.workers.examine(error)
             report["failure"] = Failure.of(error)
 
     def _take_back(self, changed: list[Holder], report: Changes) -> list[Effect]:

@@ -12,6 +12,7 @@
 #include <nlohmann/json_fwd.hpp>
 
 #include "teson/controller/resolve/resolve.h"
+#include "teson/controller/storage/branch.h"
 #include "teson/data/python_helper.h"
 #include "teson/plan/device.h"
 #include "teson/weights/model_source.h"
@@ -23,6 +24,7 @@ struct Draft : ResolvedJob {
   const SessionOptions& options;
   const std::stop_token& stop;
   std::optional<job::Config> before{};  ///< the record in the run's folder, if the run has begun
+  std::optional<Branch> branch{};       ///< if the run is to begin as one
   const job::Config* record = nullptr;  ///< `before`, if it has this job's base model and corpus
   std::unique_ptr<weights::ModelSource> base_model{};  ///< null until it is needed
   std::string gpus{};  ///< what `teson-worker devices` prints here, if the run uses GPUs
@@ -47,6 +49,12 @@ Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request);
 Result<void> choose_hosts(Draft& draft);
 /// Refuses a --min-nodes on which the job could not start; with `check`, also for lack of memory.
 Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check = {});
+
+/// Makes a new run with --start-from look like its origin: sets Draft::before and Draft::branch.
+Result<void> find_origin(Draft& draft, bool may_write);
+/// Does what --start-anew, --start-from, --rewind and --accept-changes need before the run's folder
+/// is opened.
+Result<void> choose_start(Draft& draft);
 
 /// Makes the paths of train.init_from and data.tokenizer absolute, and settles train.version. Where
 /// the built-in model cannot serve, model.module becomes job::transformers_module.

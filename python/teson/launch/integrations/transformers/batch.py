@@ -1,7 +1,6 @@
 """Gives a Trainer the global batch size that the same script has under torchrun.
 
-Each Trainer sees a world size of 1, so gradient accumulation is multiplied by `--lanes`, which
-stands for torchrun's number of processes.
+Each Trainer sees a world size of 1, so gradient accumulation is multiplied by `--torchrun-ranks`.
 """
 
 from __future__ import annotations
@@ -42,8 +41,8 @@ def settle_batch(trainer: Any) -> None:
     wanted = -(-runner.workers.items_at_once // (count // lanes))
     runner.check_microbatches(
         count,
-        f"gradient_accumulation_steps gives {count}. Start a run with --lanes {wanted} for the "
-        "larger batch that torchrun would take, or keep the batch and trade "
+        f"gradient_accumulation_steps gives {count}. Start a run with --torchrun-ranks {wanted} "
+        "for the larger batch that torchrun would take, or keep the batch and trade "
         "per_device_train_batch_size for accumulation",
     )
     if lanes > 1:
@@ -57,8 +56,8 @@ def _stop_at_world_size(lanes: int, given: int) -> None:
         current.runner().workers.stop_unless_accepted(
             f"{found.place} computes {found.name} from the number of processes, which is 1 here, "
             f"so {lanes} times the batch would not be torchrun's training. Write the value for "
-            f"{lanes} processes there, or keep the script's own batch: omit --lanes, and use at "
-            f"most {given} workers"
+            f"{lanes} processes there, or keep the script's own batch: omit --torchrun-ranks, and "
+            f"use at most {given} workers"
         )
 
 

@@ -9,11 +9,15 @@ import re
 import shutil
 from typing import Any
 
+import torch
+
 from teson.launch import Refusal, Unsupported, current
+from teson.launch.export.torch_files import save_in_turn
 from teson.launch.integrations import MixinBase, files, trl
 from teson.launch.main_process.turns import on_main
 from teson.launch.runtime import process, settings
 from teson.launch.step.loop_scope import LoopScope
+from teson.launch.tensor.sharded_tensor import full_tensor
 
 from .batch import scale_batch, settle_batch
 from .callbacks import JobCallbackHandler
@@ -156,11 +160,15 @@ class LifecycleMixin(MixinBase):  # type: ignore[misc]
         rotate_checkpoints(folder, self.args.save_total_limit, state.best_model_checkpoint, True)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        """Leaves out a sharded optimizer's state, which Tesón's checkpoints have in any case.
+        """Gathers a sharded optimizer's tensors one at a time, which `torch.save` would not."""
+        from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
-        `torch.save` would gather the whole state on one worker."""
         if not current.runner().sharding:
             super()._save_optimizer_and_scheduler(output_dir)
+            return
+        folder = pathlib.Path(output_dir)
+        save_in_turn(self.optimizer.state_dict(), folder / OPTIMIZER_NAME, full_tensor)
+        torch.save(self.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
     def _save(self, output_dir: str | None = None, *others: object, **keywords: object) -> None:
         save = super()._save

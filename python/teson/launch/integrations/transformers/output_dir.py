@@ -10,6 +10,7 @@ import shutil
 from contextlib import suppress
 from typing import Any
 
+from teson.launch import Refusal
 from teson.launch.main_process.turns import key_of
 from teson.launch.runtime import notes, process
 
@@ -33,6 +34,15 @@ def follow_output_dir(args: Any, folder: str) -> None:
     Hosts that share `output_dir`, but not the run's folder, need this function."""
     if os.path.isdir(folder) and not _is_temporary(args):
         _redirect(args, folder)
+
+
+def refuse_shared_output_dir(args: Any, origins: str) -> None:
+    """A branch would replace its origin's models, and rotate that run's checkpoints away."""
+    if os.path.realpath(args.output_dir) == os.path.realpath(origins):
+        raise Refusal(
+            f"this branch has the output_dir of the run that it starts from, '{args.output_dir}'; "
+            "give it another one"
+        )
 
 
 def _redirect(args: Any, folder: str) -> None:

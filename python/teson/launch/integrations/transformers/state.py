@@ -6,6 +6,7 @@ The model, optimizer and scheduler are registered with the job as separate kept 
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Container, Iterator, MutableMapping
 from functools import partial
 from typing import Any, NamedTuple
@@ -44,7 +45,7 @@ from .data import (
     seeded_dataset,
 )
 from .losses import Losses
-from .output_dir import follow_output_dir
+from .output_dir import follow_output_dir, refuse_shared_output_dir
 
 _NAME = "trainer"
 _TRAINABLE = torch.nn.Module, torch.nn.Parameter
@@ -161,6 +162,9 @@ class TrainerRun(StateWithData):
         """Opens the loop over a training's steps, and looks up the state to resume from."""
         runner = current.runner()
         self.saved = runner.script.peek(_NAME)
+        if self.saved and runner.workers.begins_branch:
+            theirs = self.saved.get("output_path", self.saved["output_dir"])
+            refuse_shared_output_dir(self._trainer.args, theirs)
         self._trainer.callback_handler.entering = self.saved and self.saved["epoch_start"]
 
         def batches() -> Iterator[list[Any]]:
@@ -293,6 +297,7 @@ class TrainerRun(StateWithData):
         handler = self._trainer.callback_handler
         return {
             "output_dir": str(self._trainer.args.output_dir),
+            "output_path": os.path.realpath(self._trainer.args.output_dir),
             "epoch": self.epoch,
             "batches": self.batches,
             "mark": self._seeker.mark and tuple(self._seeker.mark),
@@ -350,4 +355,5 @@ class TrainerRun(StateWithData):
             load_changed(getattr(owner, "__dict__", {}), changes)
         restore_entries(vars(trainer.control), state["control"])
         trainer.callback_handler.load_own_state(state["callbacks"])
-        trainer.callback_handler.trackers.runs = state["runs"]
+        if not current.runner().workers.begins_branch:  # A branch is a new run for trackers too.
+            trainer.callback_handler.trackers.runs = state["runs"]

@@ -1,11 +1,13 @@
-"""Is `teson export` for a module of a replicated actor."""
+"""Is `teson export` for a script or a replicated actor."""
 
 from __future__ import annotations
 
 import collections
+import dataclasses
 import importlib
 import json
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -14,7 +16,11 @@ from typing import Any
 
 import torch
 
-from .stored import StoredModule, actor_checkpoint, stays_in_fp32
+from teson.launch import StateDict
+
+from .recipes import stays_in_fp32
+from .stored import StoredModule
+from .torch_files import save_in_turn
 
 _DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 
@@ -62,7 +68,7 @@ def _write_model(stored: StoredModule, folder: Path, dtype: torch.dtype, merges:
     is_adapter = bool(stored.recipe["adapter"]) and not merges
     if not is_adapter and (differing := stored.differing_constants(model)):
         raise ValueError(
-            f"{differing[0]} was frozen, so the checkpoint lacks it, and the actor has not taken "
+            f"{differing[0]} was frozen, so the checkpoint lacks it, and the run has not taken "
             "it from a pretrained model. Build the module in Python, and fill it with teson.load"
         )
     if not is_adapter:
@@ -101,10 +107,31 @@ def _write_tensors(stored: StoredModule, folder: Path, dtype: torch.dtype) -> st
     return f"safetensors.torch.load_file reads model.safetensors{rest}"
 
 
-def export(run: str, folder: Path, attribute: str | None, dtype: str, merges: bool) -> str:
+def _write_trainer_state(state: StateDict, folder: Path) -> None:
+    cls = importlib.import_module("transformers").TrainerState
+    fields = {each.name: state[each.name] for each in dataclasses.fields(cls) if each.name in state}
+    (folder / "trainer_state.json").write_text(json.dumps(fields, indent=2, sort_keys=True) + "\n")
+
+
+def _write_training_state(stored: StoredModule, folder: Path) -> list[str]:
+    """Writes each optimizer, scheduler and scaler under its kept name, as a Trainer names them."""
+    reader = stored.reader
+    names = []
+    for name, state in reader.skeleton["kept"].items():
+        keys = state.keys() if isinstance(state, dict) else set()
+        if name == "trainer" and "callbacks" in keys:
+            _write_trainer_state(reader.load(state["state"]), folder)
+            names.append("trainer_state.json")
+        elif keys & {"param_groups", "last_epoch", "growth_factor"}:
+            names.append(re.sub(r"\W+", "_", name.removeprefix("self.")).strip("_") + ".pt")
+            save_in_turn(state, folder / names[-1], reader.load)
+    return names
+
+
+def export(
+    checkpoint: Path, folder: Path, attribute: str | None, dtype: str, merges: bool, is_whole: bool
+) -> str:
     """Writes `folder` whole or not at all, and returns how to load it."""
-    if not (checkpoint := actor_checkpoint(run)):
-        raise ValueError(f"expected a checkpoint of a replicated actor in '{run}', found none")
     if folder.exists():
         raise ValueError(f"'{folder}' exists; name a new folder")
     stored = StoredModule(checkpoint, attribute)
@@ -116,6 +143,8 @@ def export(run: str, folder: Path, attribute: str | None, dtype: str, merges: bo
             advice = _write_model(stored, partial, _DTYPES[dtype], merges)
         else:
             advice = _write_tensors(stored, partial, _DTYPES[dtype])
+        if is_whole and not merges and (names := _write_training_state(stored, partial)):
+            advice += f". To train on, it has {', '.join(names)}"
         for path in partial.iterdir():
             descriptor = os.open(path, os.O_RDONLY)
             os.fsync(descriptor)
@@ -125,10 +154,12 @@ def export(run: str, folder: Path, attribute: str | None, dtype: str, merges: bo
 
 
 def main() -> None:
-    """apps/teson/export.cpp gives the arguments."""
-    run, folder, attribute, dtype, merges = sys.argv[1:]
+    """apps/teson/export_command.cpp gives the arguments."""
+    checkpoint, folder, attribute, dtype, merge, only = sys.argv[1:]
     try:
-        text = export(run, Path(folder), attribute or None, dtype, merges == "merge")
+        text = export(
+            Path(checkpoint), Path(folder), attribute or None, dtype, bool(merge), not only
+        )
     except (ValueError, OSError, ImportError) as error:
         print(f"teson: {error}", file=sys.stderr)
         sys.exit(2 if isinstance(error, ValueError) else 1)

@@ -1,4 +1,4 @@
-"""Reads one module from a replicated actor's checkpoint, without the actor's code."""
+"""Reads the checkpoint of a script or a replicated actor, without the user's code."""
 
 from __future__ import annotations
 
@@ -25,22 +25,19 @@ _HEADER_BYTES = 4096
 _READ_BYTES = 16 << 20
 
 
-def actor_checkpoint(path: FilePath) -> Path | None:
-    """Returns the newest checkpoint of a run or a name, or `path` itself, if it is an actor's."""
+def script_checkpoint(path: FilePath) -> Path | None:
+    """Returns the newest checkpoint of a run or a name, or `path` itself, if it is an actor's or a
+    script's. A script's run does not count, since its newest checkpoint may not be its result."""
     folder = Path(path)
     candidates = [folder, *folder.glob("inc-*"), *folder.glob("checkpoints/inc-*")]
     matches = ((_CHECKPOINT.fullmatch(each.name), each) for each in candidates)
     found = sorted((int(match[1]), int(match[2]), each) for match, each in matches if match)
     manifest = found[-1][2] / "manifest.json" if found else None
-    if manifest and manifest.exists() and b"teson.replicated.worker" in manifest.read_bytes():
-        return manifest.parent
-    return None
-
-
-def stays_in_fp32(model: object, tensor_name: str) -> bool:
-    """Whether transformers keeps this tensor in fp32 in a 16-bit model, such as a router's bias."""
-    patterns = getattr(model, "_keep_in_fp32_modules_strict", None) or ()
-    return any(re.search(each, tensor_name) for each in patterns)
+    if not manifest or not manifest.exists():
+        return None
+    text = manifest.read_bytes()
+    is_scripts = b'"script-00000.bin"' in text and not (folder / "config.toml").exists()
+    return manifest.parent if is_scripts or b"teson.replicated.worker" in text else None
 
 
 class _Section:
@@ -82,7 +79,8 @@ class _Section:
         return b"".join(blocks)[offset - first * self._block : end - first * self._block]
 
 
-def _open(folder: Path) -> ValueReader:
+def open_state(folder: Path, device: torch.device) -> tuple[ValueReader, StateDict]:
+    """Returns the state in a checkpoint of any layout, and the manifest's `meta`."""
     text = (folder / "manifest.json").read_bytes()
     if f"{hash_bytes(text[14:-32]):016x}".encode() != text[-19:-3]:
         raise ValueError(f"'{folder}/manifest.json' is damaged")
@@ -98,15 +96,15 @@ def _open(folder: Path) -> ValueReader:
     def read(part: int, offset: int, address: int, size: int) -> None:
         script.read_into(sum(sizes[:part]) + offset, address, size)
 
-    return ValueReader(read, sizes, torch.device("cpu"))
+    return ValueReader(read, sizes, device), manifest["meta"]
 
 
 class StoredModule:
     """Raises ValueError or OSError. Without an `attribute`, it is the one trained module."""
 
     def __init__(self, checkpoint: Path, attribute: str | None) -> None:
-        self._reader = _open(checkpoint)
-        kept = self._reader.skeleton["kept"]
+        self.reader, meta = open_state(checkpoint, torch.device("cpu"))
+        kept = self.reader.skeleton["kept"]
         modules = {
             name.removeprefix("self."): name
             for name, state in kept.items()
@@ -125,17 +123,20 @@ class StoredModule:
         self._slots: StateDict = kept[name]["tensors"]
         self.constants: dict[str, int] = kept[name]["constants"]  # checksums of frozen parameters
         self._settings: StateDict = kept[name]["settings"]
-        actor = kept["self"]
-        self.recipe: StateDict | None = actor.get("recipes", {}).get(name)
-        self.updates: int = actor.get("updates", {"counts": {}})["counts"].get(name, 0)
+        self.updates: int = meta["step"]
+        recipes = self.reader.skeleton.get("recipes", {})
+        if isinstance(actor := kept.get("self"), dict) and "next_call" in actor:
+            recipes = actor.get("recipes", {})
+            self.updates = actor.get("updates", {"counts": {}})["counts"].get(name, 0)
+        self.recipe: StateDict | None = recipes.get(name)
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        return {name: self._reader.load(slot) for name, slot in self._slots.items()}
+        return {name: self.reader.load(slot) for name, slot in self._slots.items()}
 
     def extra_state(self) -> StateDict:
         """Returns the results of `get_extra_state`, by their modules' paths."""
         found = {path: each[_EXTRA] for path, each in self._settings.items() if _EXTRA in each}
-        loaded: StateDict = self._reader.load(found)
+        loaded: StateDict = self.reader.load(found)
         return loaded
 
     @torch.no_grad()
@@ -157,39 +158,14 @@ class StoredModule:
                     f"{self.attribute} has extra state in `{path}`, which the module cannot take"
                 )
         for name, slot in self._slots.items():
-            places[name].copy_(self._reader.load(slot))
+            places[name].copy_(self.reader.load(slot))
         for path, state in extra.items():
             modules[path].set_extra_state(state)
 
     def differing_constants(self, module: torch.nn.Module) -> list[str]:
-        """Names the frozen parameters that the actor had with other values than `module`."""
+        """Names the frozen parameters that the run had with other values than `module`."""
         places: Any = tensors_of(module)
         sums = (
             (key, checksums([places[key]]) if key in places else None) for key in self.constants
         )
         return [key for key, found in sums if found != [self.constants[key]]]
-
-
-def recipe_of(module: Any) -> StateDict | None:
-    """Returns what `teson export` needs to build a model of transformers or of PEFT again."""
-    base = module.get_base_model() if hasattr(type(module), "peft_config") else module
-    library = type(base).__module__.partition(".")[0]
-    if library != "transformers" or not hasattr(type(base), "save_pretrained"):
-        return None
-    adapter = None
-    if base is not module:
-        adapter = json.dumps(module.peft_config[module.active_adapter].to_dict(), default=_as_json)
-    frozen = [each for each in base.parameters() if not each.requires_grad]
-    generation = getattr(base, "generation_config", None)
-    return {
-        "class": type(base).__name__,
-        "config": json.dumps(base.config.to_dict(), default=_as_json),
-        "generation": generation and json.dumps(generation.to_diff_dict(), default=_as_json),
-        "source": str(base.name_or_path),
-        "dtype": (frozen or list(base.parameters()))[0].dtype,
-        "adapter": adapter,
-    }
-
-
-def _as_json(value: object) -> object:
-    return sorted(value) if isinstance(value, set) else str(value)

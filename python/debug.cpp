@@ -84,8 +84,9 @@ class DebugRun {
       if (into.data() != master + first) replica_->arrays().read(master + first, into);
       return Result<void>();
     };
-    TESON_TRY(end["val_loss"], worker::validation_loss(config_, replica_->samples().corpus(),
-                                                       replica_->engine(), read));
+    TESON_TRY(const auto losses, worker::validation_losses(config_, replica_->samples().corpus(),
+                                                           replica_->engine(), read));
+    end["val_loss"] = losses.front();
     return end;
   }
 

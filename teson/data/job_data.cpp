@@ -1,7 +1,10 @@
 #include "teson/data/job_data.h"
 
+#include <fmt/format.h>
+
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
+#include "teson/base/hash.h"
 #include "teson/job/corpus_parts.h"
 
 namespace teson::data {
@@ -25,16 +28,40 @@ DocumentLayout layout_of(const job::Config& config, const PreparedCorpus& corpus
           .shares_rows = shares_rows};
 }
 
+// A name covers all that decides which sample a part's draw gets.
+std::vector<std::uint64_t> names_of_parts(const job::Config& config, const CorpusManifest& manifest,
+                                          const SamplerOptions& options) {
+  std::vector<std::uint64_t> names;
+  const auto add = [&](std::uint64_t tokens) {
+    names.push_back(hash64(fmt::format("{} {} {} {} {} {}", manifest.tokenizer, tokens,
+                                       options.seed, options.sequence_length, options.layout.packs,
+                                       options.layout.shares_rows)));
+  };
+  for (const MixturePart& part : options.parts)
+    add(part.tokens);
+  if (options.parts.empty()) add(manifest.train.tokens);
+  for (const auto& [source, sha256] : manifest.sources) {
+    if (source.part >= config.data.corpus.size()) continue;  // It is for validation.
+    std::uint64_t& name = names.at(options.parts.empty() ? 0 : source.part);
+    name = hash64(sha256, name);
+  }
+  return names;
+}
+
 }  // namespace
 
 SamplerOptions sampler_options(const job::Config& config, const PreparedCorpus& corpus) {
-  return {.seed = config.train.seed,
-          .lanes = number(config.batch.lanes),
-          .microbatches = number(config.batch.microbatches),
-          .rows = number(config.batch.sequences),
-          .sequence_length = number(config.batch.sequence_length),
-          .parts = make_mixture(corpus.manifest().train_parts, job::corpus_weights(config.data)),
-          .layout = layout_of(config, corpus, corpus.train_conversations())};
+  SamplerOptions options{
+      .seed = config.train.seed,
+      .lanes = number(config.batch.lanes),
+      .microbatches = number(config.batch.microbatches),
+      .rows = number(config.batch.sequences),
+      .sequence_length = number(config.batch.sequence_length),
+      .parts = make_mixture(corpus.manifest().train_parts, job::corpus_weights(config.data)),
+      .layout = layout_of(config, corpus, corpus.train_conversations()),
+      .drawn = config.data.drawn};
+  options.names = names_of_parts(config, corpus.manifest(), options);
+  return options;
 }
 
 Result<ValidationSet> validation_set(const job::Config& config, const PreparedCorpus& corpus) {
@@ -42,6 +69,20 @@ Result<ValidationSet> validation_set(const job::Config& config, const PreparedCo
                              number(config.batch.sequence_length),
                              number(config.train.evaluate_batches),
                              layout_of(config, corpus, corpus.validation_conversations()));
+}
+
+std::vector<Result<ValidationSet>> validation_parts(const job::Config& config,
+                                                    const PreparedCorpus& corpus) {
+  std::vector<Result<ValidationSet>> sets;
+  std::uint64_t begin = 0;
+  for (const std::uint64_t tokens : corpus.manifest().validation_parts) {
+    sets.push_back(ValidationSet::make(
+        corpus.validation(), begin, begin + tokens, number(config.batch.sequences),
+        number(config.batch.sequence_length), number(config.train.evaluate_batches),
+        layout_of(config, corpus, corpus.validation_conversations())));
+    begin += tokens;
+  }
+  return sets;
 }
 
 Result<TokenizerConfig> kept_tokenizer_config(const job::Config& config) {

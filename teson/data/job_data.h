@@ -13,6 +13,9 @@ SamplerOptions sampler_options(const job::Config& config, const PreparedCorpus& 
 
 /// train.evaluate_batches is at least 1.
 Result<ValidationSet> validation_set(const job::Config& config, const PreparedCorpus& corpus);
+/// A set for each of CorpusManifest::validation_parts, or an error if that one has no sequence.
+std::vector<Result<ValidationSet>> validation_parts(const job::Config& config,
+                                                    const PreparedCorpus& corpus);
 
 /// The one that the run began with, from its folder; empty if there is none.
 Result<TokenizerConfig> kept_tokenizer_config(const job::Config& config);

@@ -134,6 +134,7 @@ Json write(const CorpusManifest& manifest) {
             {"validation", write_split(manifest.validation)},
             {"counts", counts},
             {"sources", sources}};
+  if (!manifest.validation_parts.empty()) json["validation_parts"] = manifest.validation_parts;
   if (manifest.version > 1) write_version_2(manifest, json);
   return json;
 }
@@ -169,6 +170,7 @@ CorpusManifest read(const Json& json) {
   // The first manifests knew of one source alone.
   manifest.train_parts = json.value("train_parts", std::vector{manifest.train.tokens});
   manifest.validation = read_split(json.at("validation"));
+  manifest.validation_parts = json.value("validation_parts", std::vector<std::uint64_t>());
   for_count_fields(manifest.counts, reading_from(json.at("counts")));
   for (const Json& source : json.at("sources")) {
     manifest.sources.push_back(
@@ -200,6 +202,10 @@ bool is_sound(const CorpusManifest& manifest) {
       if (__builtin_add_overflow(tokens, shard.tokens, &tokens)) return false;
     }
     if (tokens != split->tokens) return false;
+  }
+  std::uint64_t left = manifest.validation.tokens;
+  for (const std::uint64_t tokens : manifest.validation_parts) {
+    if (__builtin_sub_overflow(left, tokens, &left)) return false;
   }
   return true;
 }

@@ -111,6 +111,8 @@ Result<void> Preparation::run() {
   stages_.begin(PrepareStage::encoding, manifest_.counts.bytes);
   frequency_.assign(tokenizer_->vocabulary_size(), 0);
   manifest_.train_parts.assign(options_.corpus.sources.size(), 0);
+  if (const std::size_t entries = options_.corpus.validation.size(); entries > 1)
+    manifest_.validation_parts.assign(entries, 0);
   TESON_TRY_VOID(encode(true));
   TESON_TRY(origins_, OriginWriter::make(options_.folder));
   TESON_TRY_VOID(encode(false));
@@ -345,10 +347,10 @@ Result<Preparation::Progress> Preparation::count_finished(const std::vector<Shar
                     fmt::format("the token shards in '{}' are of another corpus: remove them",
                                 options_.folder.string()));
       }
+      const RecordPlace& place = places[done.documents];
+      count_in_part(sources_[place.source].part, 1, validation);
       if (!validation) {
         if (token >= 0) ++frequency_[static_cast<std::size_t>(token)];
-        const RecordPlace& place = places[done.documents];
-        ++manifest_.train_parts[sources_[place.source].part];
         if (done.tokens == 0) TESON_TRY_VOID(origins_.append({offset, place}));
       }
       ++offset;
@@ -377,6 +379,14 @@ Result<void> Preparation::encode_text(std::string_view text, Encoder& encoder,
   return {};
 }
 
+void Preparation::count_in_part(std::uint32_t part, std::uint64_t tokens, bool validation) {
+  if (!validation) {
+    manifest_.train_parts[part] += tokens;
+  } else if (!manifest_.validation_parts.empty()) {
+    manifest_.validation_parts.at(part - manifest_.train_parts.size()) += tokens;
+  }
+}
+
 void Preparation::count(const Batch::Piece& piece, std::span<const TokenId> tokens,
                         bool validation) {
   const auto is_learned = [](TokenId token) { return token < masked_bit; };
@@ -387,8 +397,8 @@ void Preparation::count(const Batch::Piece& piece, std::span<const TokenId> toke
                       static_cast<std::uint32_t>(target - tokens.begin())});
   }
   written += tokens.size();
+  count_in_part(piece.part, tokens.size(), validation);
   if (validation) return;
-  manifest_.train_parts[piece.part] += tokens.size();
   for (const TokenId token : tokens) {
     if (is_learned(token)) ++frequency_[token];
   }

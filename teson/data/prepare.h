@@ -83,6 +83,8 @@ struct CorpusManifest {
   SplitEntry train, validation;
   /// Tokens of the training split by entry of CorpusOptions::sources: they follow each other.
   std::vector<std::uint64_t> train_parts;
+  /// The same by entry of CorpusOptions::validation, if that has several. Older corpora have none.
+  std::vector<std::uint64_t> validation_parts;
   /// Entropy of the token frequencies of the training split, in nats a token: the loss of the best
   /// model without context.
   double train_entropy = 0;

@@ -11,8 +11,6 @@
 namespace teson::data {
 namespace {
 
-constexpr std::uint64_t block_draws = 1 << 16;
-
 std::string too_long_advice(const PackingCounts& counts) {
   if (counts.dropped == 0) return "";
   return fmt::format(
@@ -47,6 +45,7 @@ Result<Sampler> Sampler::make(TokenStream tokens, const SamplerOptions& options)
               options.sequence_length > 0);
   Sampler sampler(std::move(tokens), options);
   TESON_TRY_VOID(sampler.set_parts());
+  TESON_TRY_VOID(sampler.follow_stages());
   if (const PackingCounts counts = sampler.packing(); sampler.samples_ == 0 && counts.dropped > 0)
     return fail(ErrorKind::invalid, "there is nothing to train on; raise batch.sequence_length" +
                                         too_long_advice(counts));
@@ -80,7 +79,7 @@ Result<void> Sampler::set_parts() {
   };
   const std::vector<MixturePart>& parts = options_.parts;
   if (parts.empty()) {
-    parts_.push_back({.sequences = sequences_in(0, tokens_.size())});
+    parts_.push_back({.sequences = sequences_in(0, tokens_.size()), .places = block_draws});
     samples_ = parts_.front().sequences.size();
     return {};
   }
@@ -114,6 +113,25 @@ Result<void> Sampler::set_parts() {
   return {};
 }
 
+Result<void> Sampler::follow_stages() {
+  std::vector<Stage> stages;
+  for (const std::string& text : options_.drawn) {
+    TESON_TRY(stages.emplace_back(), Stage::parse(text));
+  }
+  for (std::size_t i = 0; i < options_.names.size(); ++i) {
+    parts_.at(i).name = options_.names[i];
+    parts_[i].undrawn = Undrawn(stages, options_.names[i]);
+  }
+  return {};
+}
+
+Stage Sampler::stage_after(std::uint64_t steps) const {
+  Stage stage{.draws = steps * samples_per_step(), .seed = options_.seed, .parts = {}};
+  for (const Part& part : parts_)
+    stage.parts.push_back({part.name, part.places});
+  return stage;
+}
+
 std::uint64_t Sampler::samples_per_step() const {
   return std::uint64_t{options_.lanes} * options_.microbatches * options_.rows;
 }
@@ -141,6 +159,7 @@ SampleId Sampler::sample(std::uint64_t step, std::uint32_t lane, std::uint32_t m
                          [](std::uint64_t at, const Part& each) { return at < each.first_place; }));
     number = block * part->places + place - part->first_place;
   }
+  number = part->undrawn[number];
   const std::uint64_t samples = part->sequences.size();
   const std::uint64_t epoch = number / samples;
   const Permutation order(samples, options_.seed, epoch);
@@ -184,11 +203,19 @@ Result<Batch> Sampler::read(std::uint64_t step, std::uint32_t lane,
 Result<ValidationSet> ValidationSet::make(TokenStream tokens, std::uint32_t rows,
                                           std::uint32_t sequence_length, std::uint32_t batches_max,
                                           const DocumentLayout& layout) {
+  const std::uint64_t end = tokens.size();
+  return make(std::move(tokens), 0, end, rows, sequence_length, batches_max, layout);
+}
+
+Result<ValidationSet> ValidationSet::make(TokenStream tokens, std::uint64_t begin,
+                                          std::uint64_t end, std::uint32_t rows,
+                                          std::uint32_t sequence_length, std::uint32_t batches_max,
+                                          const DocumentLayout& layout) {
   TESON_CHECK(rows > 0 && sequence_length > 0 && batches_max > 0, rows, sequence_length,
               batches_max);
   ValidationSet set;
   const std::uint64_t available =
-      set.sequences_.emplace(tokens, 0, tokens.size(), sequence_length, layout).size();
+      set.sequences_.emplace(tokens, begin, end, sequence_length, layout).size();
   if (available == 0 && layout.packs) {
     return fail(ErrorKind::invalid,
                 "the validation split has nothing to evaluate; give it more data (data.validation "

@@ -10,6 +10,7 @@
 #include "teson/base/error.h"
 #include "teson/data/batch.h"
 #include "teson/data/sequences.h"
+#include "teson/data/stages.h"
 #include "teson/data/token_shards.h"
 
 namespace teson::data {
@@ -50,6 +51,9 @@ struct SamplerOptions {
   std::uint32_t sequence_length = 1;  ///< T
   std::vector<MixturePart> parts;     ///< none: the whole split, each sample once an epoch
   DocumentLayout layout;
+  /// A Stage::Part::name for each of `parts`, or one for the whole split.
+  std::vector<std::uint64_t> names;
+  std::vector<std::string> drawn;  ///< data.drawn
 };
 
 /// The order of samples: a pure function of (seed, step, lane, microbatch, row), whoever asks and
@@ -60,7 +64,8 @@ struct SamplerOptions {
 /// last whole window are not used. With conversations, the samples are the rows of Sequences.
 ///
 /// With parts, each has samples and epochs of its own. Draws go in blocks of 65,536, in which each
-/// part has a number of places by its weight; a permutation of the block says which.
+/// part has a number of places by its weight; a permutation of the block says which. A part leaves
+/// out the draws that earlier stages have taken from a part of its name.
 ///
 /// Immutable. Threads: any.
 class Sampler {
@@ -73,6 +78,8 @@ class Sampler {
   std::uint64_t samples() const { return samples_; }  ///< in an epoch
   std::uint64_t samples_per_step() const;
   PackingCounts packing() const;
+  /// What so many steps draw, for the `drawn` of a later run.
+  Stage stage_after(std::uint64_t steps) const;
   /// step >= 0; lane < L, microbatch < M, row < B (checked).
   SampleId sample(std::uint64_t step, std::uint32_t lane, std::uint32_t microbatch,
                   std::uint32_t row) const;
@@ -89,9 +96,12 @@ class Sampler {
     Sequences sequences;
     std::uint64_t first_sample;
     std::uint64_t first_place, places;  ///< in a block of draws
+    std::uint64_t name = 0;
+    Undrawn undrawn{};
   };
   Sampler(TokenStream tokens, SamplerOptions options);
   Result<void> set_parts();
+  Result<void> follow_stages();
   const Part& part_of(SampleId id) const;
 
   TokenStream tokens_;
@@ -108,6 +118,10 @@ class ValidationSet {
   static Result<ValidationSet> make(TokenStream tokens, std::uint32_t rows,
                                     std::uint32_t sequence_length, std::uint32_t batches_max,
                                     const DocumentLayout& layout = {});
+  /// The same for the tokens from `begin` to `end` of the split.
+  static Result<ValidationSet> make(TokenStream tokens, std::uint64_t begin, std::uint64_t end,
+                                    std::uint32_t rows, std::uint32_t sequence_length,
+                                    std::uint32_t batches_max, const DocumentLayout& layout);
   const PackingCounts& packing() const { return sequences_->counts(); }
   std::uint64_t windows() const { return windows_; }
   std::uint32_t batches() const;

@@ -205,6 +205,35 @@ TEST(Mixture, draws_each_part_as_often_as_its_weight_says) {
     EXPECT_TRUE(seen.contains({.epoch = 0, .index = index}));
 }
 
+TEST(Mixture, goes_on_in_each_part_where_earlier_stages_have_left_it) {
+  // Part 7 has the samples 0 to 199,999 in each stage. The first stage ends within its second block.
+  constexpr std::uint64_t samples = 200'000;
+  SamplerOptions options{.rows = 100, .parts = {{samples + 1, 1}, {5001, 1}}, .names = {7, 8}};
+  std::set<std::uint64_t> seen;
+  const auto train = [&](std::uint64_t steps) {
+    const std::size_t tokens = samples + 1 + (options.parts.empty() ? 0 : 5001);
+    const Sampler sampler = Sampler::make(counting_stream(tokens), options).value();
+    for (const SampleId id : draw(sampler, 0, steps)) {
+      if (id.index < samples && id.epoch == 0) {
+        ASSERT_TRUE(seen.insert(id.index).second);
+      }
+    }
+    options.drawn.push_back(sampler.stage_after(steps).text());
+  };
+  train(700);
+  options.parts[0].weight = 0.1;
+  options.rows = 7;
+  train(50);
+  options.parts.clear();
+  options.names = {7};
+  options.rows = 1;
+  train(10);
+  train(samples - seen.size());
+  EXPECT_EQ(seen.size(), samples);
+  options.drawn.emplace_back("5 1 7:3");
+  EXPECT_THAT(Sampler::make(counting_stream(9), options).error().message, HasSubstr("data.drawn"));
+}
+
 TEST(Mixture, reads_windows_that_lie_within_their_part) {
   SamplerOptions options{3, 4, 2, 8, 16};
   options.parts = {{1'605, 1}, {803, 1}};

@@ -63,6 +63,7 @@ struct DataSection {
   /// The rules that turn files into tokens. Unset: those that the run began with, else the newest.
   std::optional<int> version;
   std::vector<std::string> skip_batches;  ///< for SkippedBatches
+  std::vector<std::string> drawn;         ///< a data::Stage for each run before this one
   /// Each is "FILE.py:NAME" in Python: what returns a map-style data set, its collate function, and
   /// the validation counterparts of `dataset` and `function`.
   std::string dataset, collate, validation_dataset, validation_function;

@@ -112,9 +112,11 @@ class WorkerControl {
 class Evaluator {
  public:
   virtual ~Evaluator() = default;
-  /// The loss of a checkpoint on the validation split: the mean per token, in nats. While training
-  /// goes on it is computed at low priority.
-  virtual Result<double> evaluate(const std::string& checkpoint, bool training_goes_on) = 0;
+  /// The loss of a checkpoint on the validation split: the mean per token, in nats. If
+  /// data.validation has several entries, their own losses follow, with NaN for one that is too
+  /// short. While training goes on they are computed at low priority.
+  virtual Result<std::vector<double>> evaluate(const std::string& checkpoint,
+                                               bool training_goes_on) = 0;
   using endpoints = actor::Endpoints<&Evaluator::evaluate>;
   using arguments = std::tuple<std::string, std::string>;
 };

@@ -1,5 +1,6 @@
 #include "teson/worker/evaluator.h"
 
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <fstream>
@@ -33,7 +34,8 @@ class EvaluatorActor final : public job::Evaluator {
     std::ofstream("/proc/self/oom_score_adj") << 1000;
   }
 
-  Result<double> evaluate(const std::string& checkpoint, bool training_goes_on) override {
+  Result<std::vector<double>> evaluate(const std::string& checkpoint,
+                                       bool training_goes_on) override {
     // A thread each time: one that has lowered its priority may not raise it again.
     return std::async(std::launch::async,
                       [&] {
@@ -54,7 +56,7 @@ class EvaluatorActor final : public job::Evaluator {
     return {};
   }
 
-  Result<double> measure(const std::string& path) {
+  Result<std::vector<double>> measure(const std::string& path) {
     if (!engine_) TESON_TRY_VOID(build());
     TESON_TRY(const auto checkpoint, checkpoint::Reader::open(path));
     const auto elements = static_cast<std::uint64_t>(engine_->layout().elements);
@@ -63,16 +65,16 @@ class EvaluatorActor final : public job::Evaluator {
     const auto read = [&](std::size_t first, std::span<float> into) {
       return checkpoint.read("weights", first * sizeof(float), std::as_writable_bytes(into));
     };
-    return validation_loss(config_, corpus_ ? &*corpus_ : nullptr, *engine_, read);
+    return validation_losses(config_, corpus_ ? &*corpus_ : nullptr, *engine_, read);
   }
 
   // The controller does not wait for a bucket, so what it does for a folder is done here.
-  Result<double> measure_in_bucket(const std::filesystem::path& path) {
+  Result<std::vector<double>> measure_in_bucket(const std::filesystem::path& path) {
     auto loss = measure(path);
     if (checkpoint::is_present(path / checkpoint::manifest_file_name) == false)
       return loss ? loss : fail(ErrorKind::aborted, "the checkpoint was removed meanwhile");
     if (loss && config_.checkpoint.keep_best > 0)
-      TESON_TRY_VOID(checkpoint::record_validation_loss(path, *loss));
+      TESON_TRY_VOID(checkpoint::record_validation_loss(path, loss->front()));
     return loss;
   }
 
@@ -84,24 +86,17 @@ class EvaluatorActor final : public job::Evaluator {
   std::unique_ptr<train::Engine> engine_;
 };
 
-}  // namespace
-
-Result<double> validation_loss(const job::Config& config, const data::PreparedCorpus* corpus,
-                               const train::Engine& engine, train::ReadFloats read) {
-  TESON_TRY(const auto evaluate,
-            engine.backend().open_evaluation(engine, config.cluster, std::move(read)));
-  std::optional<data::ValidationSet> set;
-  if (corpus != nullptr) {
-    TESON_TRY(set, data::validation_set(config, *corpus));
-  }
+template <typename Evaluate>
+Result<double> mean_loss(const job::Config& config, const data::ValidationSet* set,
+                         const Evaluate& evaluate) {
   const std::uint32_t batches =
-      set ? set->batches() : static_cast<std::uint32_t>(config.train.evaluate_batches);
+      set != nullptr ? set->batches() : static_cast<std::uint32_t>(config.train.evaluate_batches);
   double loss = 0;
   double targets = 0;
   for (std::uint32_t index = 0; index < batches; ++index) {
     // For batches that Python makes, `step` is the index. Those past its last one count 0.
     data::Batch batch = train::batch_without_tokens(config.batch, index);
-    if (set) {
+    if (set != nullptr) {
       TESON_TRY(batch, set->read(index));
     }
     TESON_TRY(const train::PassResult result, evaluate(batch));
@@ -112,6 +107,25 @@ Result<double> validation_loss(const job::Config& config, const data::PreparedCo
   return fail(ErrorKind::invalid,
               "the validation data that is measured has nothing to learn, such as an answer; "
               "raise train.evaluate_batches or data.validation_fraction");
+}
+
+}  // namespace
+
+Result<std::vector<double>> validation_losses(const job::Config& config,
+                                              const data::PreparedCorpus* corpus,
+                                              const train::Engine& engine, train::ReadFloats read) {
+  TESON_TRY(const auto evaluate,
+            engine.backend().open_evaluation(engine, config.cluster, std::move(read)));
+  std::optional<data::ValidationSet> whole;
+  if (corpus != nullptr) {
+    TESON_TRY(whole, data::validation_set(config, *corpus));
+  }
+  std::vector<double> losses;
+  TESON_TRY(losses.emplace_back(), mean_loss(config, whole ? &*whole : nullptr, evaluate));
+  if (corpus == nullptr) return losses;
+  for (const auto& part : data::validation_parts(config, *corpus))
+    losses.push_back(part ? mean_loss(config, &*part, evaluate).value_or(NAN) : NAN);
+  return losses;
 }
 
 std::unique_ptr<job::Evaluator> evaluator(std::string run_dir, std::string prepared,

@@ -109,12 +109,13 @@ Result<void> Evaluation::start() {
   return {};
 }
 
-void Evaluation::take(Result<double> loss) {
+void Evaluation::take(Result<std::vector<double>> loss) {
   if (loss) {
     // In a bucket the evaluator has noted it. It may have only a copy of a local one.
     if (keeps_best() && !is_url(measured_.path))
-      (void)checkpoint::record_validation_loss(measured_.path, *loss);  // else it just stays
-    return run_.journal.evaluated(measured_.step, *loss);
+      (void)checkpoint::record_validation_loss(measured_.path,
+                                               loss->front());  // else it just stays
+    return run_.journal.evaluated(measured_.step, loss->front(), std::span(*loss).subspan(1));
   }
   const ErrorKind kind = loss.error().kind;
   if (kind == ErrorKind::timed_out) (void)procs_->kill(0, SIGKILL);

@@ -5,6 +5,7 @@
 #include <filesystem>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "teson/actor/actor_mesh.h"
 #include "teson/actor/call.h"
@@ -50,7 +51,7 @@ class Evaluation {
   };
   bool keeps_best() const { return run_.config.checkpoint.keep_best > 0; }
   Result<void> start();
-  void take(Result<double> loss);
+  void take(Result<std::vector<double>> loss);
 
   const RunContext& run_;
   MeshWorkers& workers_;
@@ -60,7 +61,7 @@ class Evaluation {
   Checkpoint measured_;  ///< by the call
   std::optional<actor::ProcMesh> procs_;
   std::optional<actor::ActorMesh<job::Evaluator>> evaluator_;
-  std::optional<actor::CallOne<double>> call_;
+  std::optional<actor::CallOne<std::vector<double>>> call_;
 };
 
 }  // namespace teson::cluster

@@ -47,6 +47,7 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
     train.fused_kernels = before->train.fused_kernels.value_or(false);
   choose_engine(config, before);
   choose_seed(config, before);
+  if (before) config.data.drawn = before->data.drawn;
   if (!config.data.keep_duplicates && (before || job::has_corpus(config)))
     config.data.keep_duplicates = before ? before->data.keep_duplicates : true;
   if (before && config.batch.fit_conversations == true)

@@ -210,6 +210,7 @@ Result<void> prepare_data(Draft& draft) {
   TESON_TRY_VOID(fit_conversations(draft));
   TESON_TRY_VOID(choose_packing(draft));
   config.data.version = draft.corpus->corpus.manifest().version;
+  TESON_TRY_VOID(follow_earlier_stage(draft));
   TESON_TRY(const auto length, check_corpus(config, draft.corpus->corpus));
   config.train.steps = length.steps;
   console::tell(length.report);

@@ -1,12 +1,16 @@
 #include "teson/controller/telemetry/run_journal.h"
 
 #include <algorithm>
+#include <fstream>
 #include <utility>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <nlohmann/json.hpp>
 
 #include "teson/base/counted.h"
+#include "teson/base/file.h"
+#include "teson/base/json.h"
 #include "teson/controller/recovery_policy.h"
 #include "teson/job/size_event.h"
 #include "teson/report/progress.h"
@@ -294,10 +298,17 @@ void RunJournal::committed(const job::StepReport& report) {
   draw_progress();
 }
 
-void RunJournal::evaluated(std::int64_t step, double loss) {
+void RunJournal::evaluated(std::int64_t step, double loss, std::span<const double> entries) {
   if (step <= evaluated_) return;
   evaluated_ = step;
   write({.kind = EventKind::evaluation, .step = step, .loss = loss});
+  if (entries.empty() || entries.size() != config_.data.validation.size()) return;
+  nlohmann::ordered_json line = {{"step", step}};
+  for (std::size_t i = 0; i < entries.size(); ++i)
+    line["metrics"]["validation: " + config_.data.validation[i]] = entries[i];
+  const std::filesystem::path folder = job::run_dir(config_) / "logged";
+  if (make_folders(folder))
+    std::ofstream(folder / "metrics.jsonl", std::ios::app) << dump_json(line) + '\n';
 }
 
 void RunJournal::checkpoint(const job::CheckpointReport& report) {

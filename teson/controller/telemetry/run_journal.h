@@ -6,6 +6,7 @@
 #include <memory>
 #include <optional>
 #include <set>
+#include <span>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -84,7 +85,8 @@ class RunJournal {
   /// A replicated actor's time between calls is recorded before the next event, and every minute.
   void served(const job::ServiceReport& report);
   /// The validation loss after a step; of one that was measured before it is passed over.
-  void evaluated(std::int64_t step, double loss);
+  /// `entries` has the loss of each entry of data.validation, if there are several.
+  void evaluated(std::int64_t step, double loss, std::span<const double> entries = {});
   void checkpoint(const job::CheckpointReport& report);
   /// The last checkpoint of the session is being written, and nothing else goes on: people are told
   /// how long it takes.

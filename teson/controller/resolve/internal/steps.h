@@ -96,6 +96,8 @@ Result<void> choose_packing(Draft& draft);
 
 /// For batch.fit_conversations in a new run. `invalid` if the base model's context is too short.
 Result<void> fit_conversations(Draft& draft);
+/// Lets a new run whose train.init_from is a run go on in each source that both have.
+Result<void> follow_earlier_stage(Draft& draft);
 /// Builds a Python model once in a child process, exports it into job::model_dir if the compiler
 /// can serve, and prints the route. Settles train.route and what else follows from the model and
 /// its data.

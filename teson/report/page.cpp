@@ -220,6 +220,15 @@ Json rewinds_of(const Run& run) {
   return rewinds;
 }
 
+// The step after which a branch has left the run that it comes from.
+Json origins_of(const Run& run) {
+  std::ifstream file(run.folder / "origin");
+  std::int64_t step = 0;
+  std::string from;
+  if (!std::getline(file >> step >> std::ws, from)) return Json::array();
+  return Json::array({Json{{"step", run.updates.at(step)}, {"time", ""}, {"changes", from}}});
+}
+
 Json audits_of(const Run& run) {
   std::int64_t clean = 0;
   Json failed = Json::array();
@@ -339,6 +348,7 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
   json["headline"] = headline_of(run);
   json["spikes"] = spikes_of(run, shell_command);
   json["rewinds"] = rewinds_of(run);
+  json["origins"] = origins_of(run);
   json["audits"] = audits_of(run);
   json["time"] = time_of(run);
   return json;

@@ -267,6 +267,9 @@ def assert_tools_count_updates(case, spawn):
     run(case, program, "report", "run", "plain")
     page = (case.folder / "report.html").read_text()
     assert '"name":"run"' in page and page.count('"loss":{"steps":[1,2]') == 2
+    assert '"rewinds":[{"step":1,' in page
+    run(case, program, "report", "branch")
+    assert '"origins":[{"step":1,' in (case.folder / "branch/report.html").read_text()
 
 
 HANGING = """

@@ -9,10 +9,13 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import itertools
+import json
 import os
 import re
 import shutil
+import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 from teson.actor import Actor
@@ -73,6 +76,7 @@ def rewind(run_dir: str | os.PathLike[str], name: str) -> None:
         (aside / "named").rmdir()
         sync_folder(run / "checkpoints")
         (run / "journal").rename(aside / "journal")
+        _record_rewind(run / "events.jsonl", checkpoint.step, name)
     _note_origin(run, checkpoint.path.absolute())
 
 
@@ -121,6 +125,15 @@ def link(checkpoint: Checkpoint, folder: Path) -> None:
     sync_folder(partial)
     partial.rename(folder / checkpoint.path.name)
     sync_folder(folder)
+
+
+def _record_rewind(events: Path, step: int, name: str) -> None:
+    """Adds the event by which the report marks a rewind, unless a crash has torn the last line."""
+    now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    event = {"kind": "rewound", "time": now, "monotonic_ns": time.monotonic_ns(), "step": step}
+    if events.exists() and events.read_bytes().endswith(b"\n"):
+        with events.open("a") as file:
+            file.write(json.dumps(event | {"cause": f"the checkpoint '{name}'"}) + "\n")
 
 
 def _note_origin(run: Path, checkpoint: Path | str) -> None:

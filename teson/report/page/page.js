@@ -85,6 +85,7 @@ function chart(title, parts, options = {}) {
           context.strokeStyle = context.fillStyle = colour('soft');
           context.textAlign = 'left';
           for (const run of runs) for (const rewind of run.rewinds) mark(rewind.step, 'rewind');
+          for (const run of runs) for (const origin of run.origins) mark(origin.step, 'branch');
           context.restore();
         }],
         draw: options.spikes ? [u => markSpikes(u, options.spikes)] : [],
@@ -350,6 +351,7 @@ document.querySelector('main').append(...[
   ].filter(part => part)),
   several ? timeSection() : null,
   titled('Timeline', ...runs.map(replicas)),
+  eventTable('Branches', eventRows(run => run.origins, 'from')),
   eventTable('Rewinds', eventRows(run => run.rewinds, 'to')),
   auditTable(),
   failureTable(),

@@ -15,6 +15,7 @@ from . import databases, open_files
 _READS = re.compile(
     r"\s*(select|pragma|with(?!.*\b(insert|update|delete|replace)\b))\b", re.I | re.S
 )
+_ROLLS_BACK = re.compile(r"\s*rollback(\s+transaction)?[\s;]*$", re.I)
 _DELETES = re.compile(r"\b(drop|delete)\b", re.I)
 
 
@@ -40,6 +41,7 @@ class Cursor(sqlite3.Cursor):
         return self.run("executescript", True, sql)
 
     def run(self, method: str, may_write: bool, *arguments: Any) -> Any:
+        self.owner.before_statement(rolls_back=bool(_ROLLS_BACK.match(arguments[0])))
         if may_write:
             self.owner.announce()
             if _DELETES.search(arguments[0]):
@@ -56,6 +58,7 @@ class Connection(sqlite3.Connection):
         self.path = os.path.realpath(os.fsdecode(database))
         self._has_written = False  # since the last flush
         self._may_have_rows = False  # that are not committed
+        self._is_partly_committed = False  # whether `flush` has cut the script's transaction
         databases.connected.add(self.path)
         open_files.connections.add(self)
 
@@ -81,6 +84,19 @@ class Connection(sqlite3.Connection):
         if self.in_transaction and self._may_have_rows:
             self.announce()
         super().commit()
+        self._is_partly_committed = False
+
+    def rollback(self) -> None:
+        self.before_statement(rolls_back=True)
+        super().rollback()
+
+    def before_statement(self, rolls_back: bool) -> None:
+        self._is_partly_committed &= self.in_transaction
+        if rolls_back and self._is_partly_committed:
+            raise RuntimeError(
+                f"the transaction in '{self.path}' cannot be rolled back, since Tesón has committed "
+                "its rows of earlier steps for a checkpoint. Commit or roll back within each step"
+            )
 
     def flush(self, commits: bool) -> None:
         """Commits the rows so far, which a death would lose. The script's transaction goes on."""
@@ -89,4 +105,5 @@ class Connection(sqlite3.Connection):
             if commits and self.in_transaction and self._may_have_rows:
                 super().execute("commit")
                 super().execute("begin")
+                self._is_partly_committed = True
                 self._may_have_rows = False

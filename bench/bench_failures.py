@@ -83,7 +83,7 @@ class Side:
         if self.name in ("teson_torchrun", ASKING):
             launcher = [TESON, "torchrun", *own, *ranks]
         if self.name == "teson_launch":
-            launcher = [TESON, "launch", *own, "--replicas=2", "--lanes=2"]
+            launcher = [TESON, "launch", *own, "--replicas=2", "--torchrun-ranks=2"]
         words = [self._folder, str(self._save_steps), str(self._pass_seconds)]
         if self._is_loop:
             words.append(str(self._write_seconds))

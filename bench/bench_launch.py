@@ -109,7 +109,7 @@ class Bench:
         return [(int(step), float(instant) - began) for step, instant in lines]
 
     def _own(self, command: list[Any], cluster: Any) -> None:
-        replicas, options = 2, ["--lanes=2"]
+        replicas, options = 2, ["--torchrun-ranks=2"]
         sets = ["cluster.heartbeat_ms=100"]  # the default
         env, prefix = self._env, ()
         if self._job.is_sharded:
@@ -222,7 +222,9 @@ class Bench:
         for _ in range(min(self.asked.rounds, 3)):
             self._turns += 1
             name = f"run-{self._turns}"
-            run = start(self.case, name, command, sets=sets, options=[f"--lanes={workers}"])
+            run = start(
+                self.case, name, command, sets=sets, options=[f"--torchrun-ranks={workers}"]
+            )
             if run.wait(3600).status != 0:
                 sys.exit(run.text())
             found.append(json.loads(run.text().partition("FIGURES ")[2].splitlines()[0]))

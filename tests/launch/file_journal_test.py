@@ -14,6 +14,8 @@ import pytest
 from interpreter import PACKAGE, needs
 from launching import WAITING, launch, plain
 
+from teson.common.journal.connections import Connection
+
 pytestmark = pytest.mark.forks("torch")
 
 LOOP = """
@@ -289,3 +291,17 @@ def test_the_journal_of_an_earlier_release_opens(journals, tmp_path):
     (stored / "small").write_text("earlier")
     journals.take_back(journals.module.Journal(stored))
     assert contents() == {"log": b"old", "small": b"earlier"}
+
+
+@pytest.mark.parametrize("roll_back", [Connection.rollback, lambda each: each.execute("ROLLBACK;")])
+def test_only_a_whole_transaction_can_be_rolled_back(tmp_path, roll_back):
+    with contextlib.closing(Connection(tmp_path / "rows.db")) as database:
+        database.execute("create table rows (step)")
+        with database:
+            database.execute("insert into rows values (1)")
+            database.flush(commits=True)
+            with pytest.raises(RuntimeError, match="cannot be rolled back"):
+                roll_back(database)
+        database.execute("insert into rows values (2)")
+        roll_back(database)
+        assert database.execute("select * from rows").fetchall() == [(1,)]

@@ -1,6 +1,6 @@
 """One real worker among simulated ones, for bench_launch.py.
 
-    teson launch --replicas 1 --lanes WORKERS many_workers.py trainer|sft STEPS
+    teson launch --replicas 1 --torchrun-ranks WORKERS many_workers.py trainer|sft STEPS
 
 The worker takes itself for one of WORKERS replicas, and computes one item of each round. Its
 native step loop also asks it for the other items, and gets copies of that item's result. It prints

@@ -47,7 +47,9 @@ def test_a_stop_puts_an_undone_save_back_and_a_later_session_can_undo_it_again(c
         expect(run, 1, UNDOING, "the files of the last save are put back")
         assert saved_step(case) == 30
         (case.folder / "trains_again").unlink()
-    expect(run_with(case, "dies_late", "--resume-check=warn"), 0, "has ended without a further step")
+    expect(
+        run_with(case, "dies_late", "--resume-check=warn"), 0, "has ended without a further step"
+    )
 
 
 def test_a_stop_right_after_the_decision_to_undo_leaves_the_save_in_place(case):

@@ -206,7 +206,7 @@ TEST(Mixture, draws_each_part_as_often_as_its_weight_says) {
 }
 
 TEST(Mixture, goes_on_in_each_part_where_earlier_stages_have_left_it) {
-  // Part 7 has the samples 0 to 199,999 in each stage. The first stage ends within its second block.
+  // Part 7 has the samples 0 to 199,999 in each stage. The first one ends in its second block.
   constexpr std::uint64_t samples = 200'000;
   SamplerOptions options{.rows = 100, .parts = {{samples + 1, 1}, {5001, 1}}, .names = {7, 8}};
   std::set<std::uint64_t> seen;

@@ -101,7 +101,7 @@ void ScriptRank::report_service(const job::ServiceReport& report) const {
 
 job::StepRange ScriptRank::steps_to_profile() {
   if (auto wanted = process_.control->take_profile())
-    profiler_.emplace(*process_.proc, order(), std::move(*wanted));
+    profiler_.emplace(*process_.proc, order(), *wanted);
   return profiler_ ? profiler_->steps() : job::StepRange{};
 }
 

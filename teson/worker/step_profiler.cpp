@@ -36,7 +36,7 @@ void add_recovery(profile::Recording& recording, Instant begin, Instant end) {
 StepProfiler::StepProfiler(actor::Hosting& proc, const job::WorkerOrder& order,
                            job::ProfileOrder profile)
     : order_(order),
-      profile_(std::move(profile)),
+      profile_(profile),
       sink_(proc.actor(profile_.sink)),
       clock_(proc.actor(profile_.clock)) {
   compare_clocks(clock_patience_at_start);

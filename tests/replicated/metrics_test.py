@@ -34,7 +34,8 @@ def test_damaged_lines_and_repeated_calls_are_dropped(tmp_path):
     assert events.count(b"reward") == 3 and b"reward\x15" + struct.pack("<f", 7) in events
 
 
-def test_mistakes_are_named():
+def test_mistakes_are_named(monkeypatch):
+    monkeypatch.setattr(metrics.process, "is_running", lambda: False)  # Another test may start it.
     log_metrics(reward=torch.ones((), requires_grad=True))  # Outside an actor, nothing happens.
     for value in "1.5", torch.ones(2), None:
         with pytest.raises(TypeError, match="expected one number as reward"):

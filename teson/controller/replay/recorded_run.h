@@ -25,8 +25,8 @@ struct RecordedRun {
   /// The execution class that computed a step; empty in older runs.
   std::string hardware_at(std::int64_t step) const;
 
-  job::RunPaths paths;  ///< as the user has named them
-  job::Config config;   ///< its run.dir is where the folder is now
+  job::RunPaths paths;         ///< as the user has named them
+  job::Config config;          ///< its run.dir is where the folder is now
   job::UpdateNumbers updates;  ///< which have renumbered `steps` and `events`
   std::vector<job::StepRecord> steps;
   std::vector<job::EventRecord> events;

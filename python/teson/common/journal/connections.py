@@ -94,8 +94,8 @@ class Connection(sqlite3.Connection):
         self._is_partly_committed &= self.in_transaction
         if rolls_back and self._is_partly_committed:
             raise RuntimeError(
-                f"the transaction in '{self.path}' cannot be rolled back, since Tesón has committed "
-                "its rows of earlier steps for a checkpoint. Commit or roll back within each step"
+                f"the transaction in '{self.path}' cannot be rolled back, since Tesón has "
+                "committed its rows of earlier steps. Commit or roll back within each step"
             )
 
     def flush(self, commits: bool) -> None:

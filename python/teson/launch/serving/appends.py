@@ -142,7 +142,7 @@ class Appends:
             return False
         self._logs[stream] = _Log(_path_of(descriptor), os.O_WRONLY | flags & os.O_APPEND)
         if isinstance(stream, io.TextIOWrapper):  # main_process/common_lines.py would see it too.
-            vars(stream.buffer).pop("write", None)
+            stream.buffer.__dict__.pop("write", None)
         unguarded_appends.current.forget(self._logs[stream].path)
         return True
 

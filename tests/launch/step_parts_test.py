@@ -80,7 +80,12 @@ def test_a_step_without_experts_reports_no_routing(launch_module, runner, torch,
     step = launch_module("step.training_step").TrainingStep
     take_gradient = step.take_gradient
     found = []
-    monkeypatch.setattr(step, "take_gradient", lambda *each: found.append(take_gradient(*each)))
+
+    def take_and_note(*arguments):
+        found.append(take_gradient(*arguments))
+        return found[-1]
+
+    monkeypatch.setattr(step, "take_gradient", take_and_note)
     weight = torch.ones(2, device=runner.workers.device, requires_grad=True)
     runner.keep({"weight": weight})
 

@@ -20,7 +20,7 @@ def runner() -> StepRunner:
     if process.current is None:
         return StepRunner(Workers())
     workers = make_workers(process.current)
-    return StepRunner(workers, workers.sharding if isinstance(workers, Quorum) else None)
+    return StepRunner(workers, getattr(workers, "sharding", None))
 
 
 _job_of = functools.lru_cache(maxsize=1)(Job)

@@ -114,7 +114,7 @@ def as_teson():
     workers.lanes //= workers.split_degree
     if workers.split_degree > 1:
         imagine_group(workers.split_degree)
-    process.current, current.Quorum = FileProcess(), lambda _: workers
+    process.current, current.make_workers = FileProcess(), lambda _: workers
     process.current.shards = process.current.settings["cluster.shards"] = ranks
     adapt_gpu_libraries()
     adapt_libraries(0, is_sharded=True)

@@ -28,7 +28,7 @@ STATE = pathlib.Path("state")
 
 class FileProcess:
     replayed_step, is_first_worker, started = None, True, 0
-    is_following = has_peers = False
+    is_following = has_peers = is_debugged = False
     shards = split_degree = 1
 
     def __init__(self):
@@ -90,7 +90,7 @@ def session(folder, command, stop=0, is_launched=True, replicas=1):
                 if is_launched:
                     os.makedirs("run", exist_ok=True)
                     process.current = FileProcess()
-                    current.Quorum = lambda _: FileWorkers(stop, replicas)
+                    current.make_workers = lambda _: FileWorkers(stop, replicas)
                     adapt_libraries(0, is_sharded=False)
                 runpy.run_path(sys.argv[0], run_name="__main__")
             except BaseException:

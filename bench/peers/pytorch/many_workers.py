@@ -92,7 +92,7 @@ def note_step(*_: object) -> None:
     workers.step_ends.append(time.process_time())
 
 
-vars(current)["Quorum"] = AmongSimulatedPeers
+vars(current)["make_workers"] = AmongSimulatedPeers
 register_optimizer_step_post_hook(note_step)
 make_trainer().train()
 ends = vars(current.runner().workers)["step_ends"]

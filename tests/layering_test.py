@@ -15,7 +15,7 @@ TORCH_FOLDERS = {"graph", "shard", "model", "engine"}
 # The two programs, and who may use what: `teson` never loads libtorch, `teson-worker` never gRPC or protobuf.
 NOT_IN_PROGRAM = {"apps/teson": TORCH_FOLDERS, "apps/worker": {"torchft", "http", "hosts", "controller", "torchrun"}}
 # The subfolders of a folder, in order: each includes only those before it, and the folder's own files.
-PARTS = {"controller": ["telemetry", "storage", "admin", "control", "takeover", "resolve", "session", "replay"]}
+PARTS = {"controller": ["telemetry", "admin", "storage", "control", "takeover", "resolve", "session", "replay"]}
 # Who else may look into a folder's internal/: simulations take the place of the machine under the actors.
 LOOKS_INTO = {"sim": {"actor"}}
 

@@ -31,7 +31,8 @@ def a_run_goes_on_from_the_weights_of_another(case):
     assert config["hidden_size"] == 96 and config["num_hidden_layers"] == 2, config
 
     # The same text again, with the tokenizer of the first; no step changes the weights before its loss is known.
-    sets = ["optimizer.warmup_steps=1", "train.steps=3"]
+    # With another seed, a run that starts from the first gets the same batches as one that starts from its export.
+    sets = ["optimizer.warmup_steps=1", "train.seed=2", "train.steps=3"]
     losses, shas = {}, {}
     for name, model in {"run": first.folder, "exported": case.folder / "hf", "half": case.folder / "hf_half"}.items():
         run = case.train(name, sets=sets + [f"train.init_from={model}"])
@@ -47,7 +48,7 @@ def a_run_goes_on_from_the_weights_of_another(case):
 
     # It knows its own shape, whatever has become of the model; and dies and comes back as any other.
     (case.folder / "hf").rename(case.folder / "moved")
-    again = case.train("exported", sets=sets[:1] + [f"train.init_from={case.folder}/hf"], arguments=["--steps", "20"],
+    again = case.train("exported", sets=sets[:2] + [f"train.init_from={case.folder}/hf"], arguments=["--steps", "20"],
                        inject=["kill:replica=0,step=10"])
     assert "resumed from step 3 " in again.text() and again.summary()["failures_total"] == 1, again.text()
 

@@ -30,15 +30,16 @@ If a library lacks one of these names, the job stops with an error that gives th
 }
 
 
-def describe(dependency: Dependency) -> str:
-    """Empty if the dependency patches nothing."""
-    lines = []
-    for owner, names in dependency.names.items():
-        patched = [f"`{name[:-1]}`" for name in names.split() if name.endswith("=")]
-        if patched:
-            lines.append(f"- `{owner.replace(':', '.')}`: {', '.join(patched)}")
-    heading = f"**{dependency.package} {dependency.versions}.** {dependency.purpose}".rstrip()
-    return "\n".join([heading, "", *lines, ""]) if lines else ""
+def describe(dependencies: list[Dependency]) -> list[str]:
+    """Returns a list of patched names for each library and purpose."""
+    lists: dict[str, list[str]] = {}
+    for dependency in dependencies:
+        heading = f"**{dependency.package} {dependency.versions}.** {dependency.purpose}".rstrip()
+        for owner, names in dependency.names.items():
+            if patched := [f"`{name[:-1]}`" for name in names.split() if name.endswith("=")]:
+                line = f"- `{owner.replace(':', '.')}`: {', '.join(patched)}"
+                lists.setdefault(heading, []).append(line)
+    return ["\n".join([heading, "", *lines, ""]) for heading, lines in lists.items()]
 
 
 def describe_losses(table: object) -> str:
@@ -60,11 +61,13 @@ def main() -> None:
     for module, heading in SECTIONS.items():
         parts.append(heading)
         table = importlib.import_module(module)
+        dependencies = []
         for value in vars(table).values():
             entries = value if type(value) is tuple else [value]
-            parts += [describe(each) for each in entries if isinstance(each, Dependency)]
+            dependencies += [each for each in entries if isinstance(each, Dependency)]
+        parts += describe(dependencies)
         parts.append(describe_losses(table))
-    print("\n".join(filter(None, parts)), end="")
+    print("\n".join(parts), end="")
 
 
 if __name__ == "__main__":

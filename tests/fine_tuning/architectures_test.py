@@ -26,22 +26,18 @@ PAGE = SOURCE / "docs/reference/architectures.md"
 HEADER = """# Architectures
 
 These are the causal language models and image-text models of `transformers` {version}, by
-`model_type`. Each was [fine-tuned](../guides/fine_tuning.md) for a step on conversations, tiny and
-with random weights, in fp32 on a CPU. Loss, gradient norm and every exported tensor were compared
-with those of `transformers` on each conversation alone.
+`model_type`. Of the {tried} that run as a decoder on text alone, **{right} can be
+[fine-tuned](../guides/fine_tuning.md)** with `teson train`, and {refused} are refused. For a tiny model in
+fp32 on a CPU, a step gives the loss, gradient norm and weights of `transformers`.
 
-Of the {tried} that `transformers` runs as a decoder on text alone, **{right} give its results** and
-{refused} are refused. Route and packing are decided for each job, so another configuration of the
-same architecture may get others.
-
-`TESON_WRITE_DOCS=1 build/venv/bin/pytest -m soak tests/fine_tuning/architectures_test.py`
-writes this page.
+<!-- TESON_WRITE_DOCS=1 pytest -m soak tests/fine_tuning/architectures_test.py writes this page. -->
 
 ## Trained
 
-| architecture | route | packed | why not the compiler |
-|---|---|---|---|
+The [route](../guides/own_model.md#routes) and [packing](../guides/fine_tuning.md#packing) are decided
+for each job, so another configuration of the same architecture may get others.
 """
+COLUMNS = "\n| architectures | {} |\n|---|---|\n"
 OTHERS = {
     "refused": "## Refused\n\nThese are refused before workers start.",
     "no text model": "## Not for text alone\n\nThese need other inputs, and are refused too.",
@@ -62,20 +58,31 @@ def why_not_built(error):
     return "needs Pillow" if "PIL" in error else "fails with the test's tiny configuration"
 
 
+def table(heading, descriptions):
+    """Has a row for each description, with all the architectures that share it."""
+    rows = collections.defaultdict(list)
+    for kind, description in descriptions.items():
+        rows[description].append(kind)
+    lines = [f"| {', '.join(kinds)} | {description} |\n" for description, kinds in rows.items()]
+    return COLUMNS.format(heading) + "".join(lines)
+
+
+def route_of(outcome):
+    route = f"{outcome['route']}, {'packed' if outcome['packed'] else 'not packed'}"
+    return f"{route}: {cell(outcome['cause'])}" if outcome["route"] == "hooks" else route
+
+
 def page(found):
     counts = collections.Counter(outcome["result"] for outcome in found.values())
     right, refused = counts["right"], counts["refused"]
     version = transformers.__version__
     text = HEADER.format(version=version, tried=right + refused, right=right, refused=refused)
-    for kind, x in found.items():
-        if x["result"] == "right":
-            cause = cell(x["cause"]) if x["route"] == "hooks" else ""
-            text += f"| {kind} | {x['route']} | {'yes' if x['packed'] else 'no'} | {cause} |\n"
+    routes = {kind: route_of(x) for kind, x in found.items() if x["result"] == "right"}
+    text += table("route", routes)
     for result, heading in OTHERS.items():
-        text += f"\n{heading}\n\n| architecture | cause |\n|---|---|\n"
-        for kind, x in found.items():
-            cause = why_not_built(x["cause"]) if result == "not built" else cell(x["cause"])
-            text += f"| {kind} | {cause} |\n" * (x["result"] == result)
+        explain = why_not_built if result == "not built" else cell
+        causes = {kind: explain(x["cause"]) for kind, x in found.items() if x["result"] == result}
+        text += f"\n{heading}\n{table('cause', causes)}"
     return text
 
 
@@ -106,8 +113,9 @@ def documented_results():
     _, *tables = PAGE.read_text().split("\n## ")
     return {
         kind: result
-        for result, table in zip(("right", *OTHERS), tables)
-        for kind in re.findall(r"^\| (\S+) \|", table, re.M)[1:]
+        for result, rows in zip(("right", *OTHERS), tables)
+        for kinds in re.findall(r"^\| ([^|]+) \|", rows, re.M)[1:]
+        for kind in kinds.split(", ")
     }
 
 

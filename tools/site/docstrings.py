@@ -16,7 +16,9 @@ SIGNATURE_COLUMNS = 88
 # The other classes' constructors are internal, or take their fields.
 MADE_BY_USERS = {"KubernetesJob", "LocalJob", "ProcessJob", "RDMABuffer", "SlurmJob", "SSHJob"}
 # These have sections of their own, so their subclasses do not repeat their members.
-DESCRIBED_BASES = {"JobTrait"}
+DESCRIBED_BASES = {"JobTrait", "Mesh"}
+# These are described, but users do not import them, so their headings have no module.
+UNEXPORTED = {"Mesh"}
 SECTION = re.compile(r"^(Args|Returns|Raises):\n((?:    .*\n?)+)", re.M)
 Function = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -107,13 +109,20 @@ def class_parts(name: str, owner: ast.ClassDef, module: str) -> Iterator[str]:
     if name in MADE_BY_USERS and isinstance(init := found["__init__"], Function):
         yield code(signature(name, init))
     yield prose(owner)
+    if bases := [ast.unparse(each) for each in owner.bases if ast.unparse(each) in DESCRIBED_BASES]:
+        yield f"\nIt has the members of `{bases[0]}`.\n"
+    undescribed = []
     for member, each in found.items():
         if member.startswith("_"):
             continue
-        if isinstance(each, Function):
+        if isinstance(each, Function) and prose(each):
             yield code(signature(f"{name}.{member}", each)) + prose(each)
+        elif isinstance(each, Function):
+            undescribed.append(signature(f"{name}.{member}", each))
         elif isinstance(each, ast.AnnAssign):
-            yield code(f"{name}.{member}: {ast.unparse(each.annotation)}")
+            undescribed.append(f"{name}.{member}: {ast.unparse(each.annotation)}")
+    if undescribed:
+        yield code("\n".join(undescribed))
 
 
 def describe(path: str) -> str:
@@ -125,7 +134,7 @@ def describe(path: str) -> str:
     definition, home = found
     if name == "*" and isinstance(definition, ast.Assign):
         return "".join(describe(f"{module}.{each}") for each in ast.literal_eval(definition.value))
-    heading = f"\n### {path}\n"
+    heading = f"\n### {name if name in UNEXPORTED else path}\n"
     if isinstance(definition, ast.ClassDef):
         return heading + "".join(class_parts(name, definition, home))
     if isinstance(definition, Function):

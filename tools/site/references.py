@@ -6,11 +6,13 @@ The site also takes the pages of GENERATORS from here.
 
 from __future__ import annotations
 
+import collections
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import docstrings
 
@@ -19,21 +21,34 @@ ROOT = Path(__file__).resolve().parents[2]
 DESCRIPTION_COLUMN = 30
 GENERATED = "<!-- Do not edit: tools/site/references.py writes this page. -->"
 COMMANDS_OPENING = """\
-`teson COMMAND --help` prints the same lists. The exit status is 0 for success, 1 for a failure, and
-2 for a usage or configuration error. After an interrupt it is 130, but 1 under `teson torchrun`.
+`teson COMMAND --help` prints the same options, and which of them need or exclude others. The exit
+status is 0 for success, 1 for a failure, and 2 for a usage or configuration error. After an
+interrupt it is 130, but 1 under `teson torchrun`.
 
 `teson accelerate launch` and `teson deepspeed` take
 [those launchers' options](../guides/torchrun.md#other-launchers), and those of `teson torchrun`.
 """
+# The options that several of these commands have are described once.
+JOB_COMMANDS = ("torchrun", "launch", "train", "run")
 API = {
     "Saves on request": ["teson.should_save"],
     "Hand-written loops": ["teson.join", "teson.launch.job.Job"],
     "The built-in trainer": ["teson.train", "teson.load"],
     "Changing a running job": ["teson.scale", "teson.drain"],
-    "Actors": ["teson.actor.*", "teson.spmd.*", "teson.rdma.*"],
+    "Actors": ["teson.actor.*", "teson.actor.shape.Mesh", "teson.spmd.*", "teson.rdma.*"],
     "Replicated actors": ["teson.replicated.*"],
     "Jobs": ["teson.job.*"],
 }
+
+
+class Option(NamedTuple):
+    heading: str
+    usage: str
+    meaning: str
+
+    @property
+    def name(self) -> str:
+        return self.usage.split()[0].rpartition(",")[2]
 
 
 def teson(*arguments: str) -> str:
@@ -56,34 +71,49 @@ def as_text(plain: str) -> str:
     return re.sub(r"[\\*_\[\]]", r"\\\g<0>", plain).replace("<", "&lt;")
 
 
-def in_order(names: re.Match[str]) -> str:
-    """CLI11 orders the options that another needs or excludes by their addresses in memory."""
-    return " ".join(sorted(names[0].split()))
+def options_of(command: str) -> list[Option]:
+    blocks = re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", teson(command, "--help"), re.M)
+    return [
+        Option(heading, re.sub(r" (Needs|Excludes): .*", "", usage), meaning)
+        for heading, block in blocks
+        if heading not in ("Environment", "Example")
+        for usage, meaning in entries_of(block)
+        if usage != "-h,--help"
+    ]
 
 
-def command_section(name: str, description: str) -> str:
-    help_text = re.sub(
-        r"(?:(?<=Needs: )|(?<=Excludes: ))\S+( -\S+| file)*", in_order, teson(name, "--help")
-    )
+def shared_options() -> list[Option]:
+    counts = collections.Counter(each for name in JOB_COMMANDS for each in options_of(name))
+    return [option for option, count in counts.items() if count > 1]
+
+
+def option_lists(options: list[Option]) -> str:
+    lists: dict[str, str] = collections.defaultdict(str)
+    for option in options:
+        lists[option.heading] += f"- `{option.usage}`<br>{as_text(option.meaning)}\n"
+    return "".join(f"\n**{heading}**\n\n{lines}" for heading, lines in lists.items())
+
+
+def command_section(name: str, description: str, shared: list[Option]) -> str:
+    help_text = teson(name, "--help")
     (usage,) = re.findall(r"^Usage: (.*)", help_text, re.M)
     (example,) = re.findall(r"^Example:\n  (.*)", help_text, re.M)
     section = f"\n## teson {name}\n\n{as_text(description)}.\n\n"
     section += f"```text\nUsage:   {usage}\nExample: {example}\n```\n"
-    for heading, block in re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", help_text, re.M):
-        options = [each for each in entries_of(block) if each[0] != "-h,--help"]
-        if options and heading not in ("Environment", "Example"):
-            section += f"\n**{heading}**\n\n"
-            section += "".join(f"- `{each}`<br>{as_text(meaning)}\n" for each, meaning in options)
-    return section
+    options = options_of(name)
+    if names := ", ".join(f"`{each.name}`" for each in options if each in shared):
+        section += f"\nThe command takes these [shared options](#shared-options): {names}.\n"
+    return section + option_lists([each for each in options if each not in shared])
 
 
 def commands_page() -> str:
     page = f"# Commands\n\n{GENERATED}\n\n{COMMANDS_OPENING}"
+    shared = shared_options()
     for name, description in entries_of(teson("--help")):
         # The options of the last two are those of another launcher.
         if not name.startswith("-") and name not in ("accelerate", "deepspeed"):
-            page += command_section(name, description)
-    return page
+            page += command_section(name, description, shared if name in JOB_COMMANDS else [])
+    return f"{page}\n## Shared options\n{option_lists(shared)}"
 
 
 def api_page() -> str:

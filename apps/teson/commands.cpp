@@ -38,8 +38,8 @@ Result<job::Config> load_job(const std::string& file, const std::vector<std::str
 
 void add_prepared_folder(CLI::App& command, std::string& folder) {
   command.add_option("--data", folder,
-                     "The prepared data folder, for a checkpoint of Tesón's first release, which "
-                     "holds no tokenizer; default: the run's own");
+                     "The prepared data folder, for a checkpoint that holds no tokenizer; default: "
+                     "the run's own");
 }
 
 void add_overrides(CLI::App& command, std::vector<std::string>& overrides) {

@@ -32,14 +32,16 @@ A job is one TOML file, and every key has a default.
     teson config --explain train.steps            # explains a key, a table, or everything
 
 A run resumes only with the same values of the keys marked *identity*. Keys marked *rewind* change
-with [`--rewind`](../guides/checkpoints.md#after-a-loss-spike). All others may change at any restart.
+with `--accept-changes`, a [rewind](../guides/checkpoints.md#after-a-loss-spike) or a
+[branch](../guides/checkpoints.md#branch-a-run). All others may change at any restart.
 
-`teson config --markdown` prints this page.
+`teson config --markdown` prints this page. `--explain` also gives the limits of texts and lists, and
+the keys that Tesón records in a run's `config.toml`.
 )";
 
 /// What a resume may do with the key.
 std::string resume_text(const ConfigKey& key) {
-  if (key.amendable) return "Changes in a run only with `teson train --rewind`";
+  if (key.amendable) return "Changes in a run only with --accept-changes or --rewind";
   if (key.scope == KeyScope::identity) return "Identity: a run goes on only with the same value";
   return "May change when a run is resumed";
 }
@@ -57,6 +59,30 @@ std::string markdown(std::string text) {
     out += c;
   }
   return out;
+}
+
+/// Whether Tesón sets the key itself, so that the manual leaves it out.
+bool is_internal(const ConfigKey& key) {
+  return key.table() == "script" || key.explanation.starts_with("Recorded by");
+}
+
+/// A shorter expected_of, for the manual's tables.
+std::string allowed_values(const ConfigKey& key) {
+  if (!key.choices.empty()) return expected_of(key);
+  if (key.kind == ValueKind::text) return "text";
+  if (key.kind == ValueKind::list) return "list of texts";
+  if (key.kind != ValueKind::whole) return expected_of(key);
+  return fmt::format("integer, {} to {}", key.limits.whole_low, key.limits.whole_high);
+}
+
+std::string table_row(const ConfigKey& key) {
+  const bool noted = !key.default_note.empty();
+  return fmt::format("| `{}` | {} | {} | {}{} |\n", key.name,
+                     noted ? key.default_note : "`" + default_text(key) + "`",
+                     markdown(allowed_values(key)), markdown(key.explanation),
+                     key.amendable                     ? " *rewind*"
+                     : key.scope == KeyScope::identity ? " *identity*"
+                                                       : "");
 }
 
 }  // namespace
@@ -113,19 +139,14 @@ Result<std::string> explain_config(std::string_view wanted) {
 std::string configuration_page() {
   std::string text(page_header);
   for (const ConfigTable& table : config_tables()) {
-    text +=
-        fmt::format("\n## [{}]\n\n{}\n\n| key | default | allowed | meaning |\n|---|---|---|---|\n",
-                    table.name, table.explanation);
+    std::string rows;
     for (const ConfigKey& key : config_keys()) {
-      if (key.table() != table.name) continue;
-      const bool noted = !key.default_note.empty();
-      text += fmt::format("| `{}` | {} | {} | {}{} |\n", key.name,
-                          noted ? key.default_note : "`" + default_text(key) + "`",
-                          markdown(expected_of(key)), markdown(key.explanation),
-                          key.amendable                     ? " *rewind*"
-                          : key.scope == KeyScope::identity ? " *identity*"
-                                                            : "");
+      if (key.table() == table.name && !is_internal(key)) rows += table_row(key);
     }
+    if (rows.empty()) continue;
+    text += fmt::format(
+        "\n## [{}]\n\n{}\n\n| key | default | allowed | meaning |\n|---|---|---|---|\n{}",
+        table.name, table.explanation, rows);
   }
   return text;
 }

@@ -27,15 +27,16 @@ HEADER = """# Architectures
 
 These are the causal language models and image-text models of `transformers` {version}, by
 `model_type`. Of the {tried} that run as a decoder on text alone, **{right} can be
-[fine-tuned](../guides/fine_tuning.md)** with `teson train`, and {refused} are refused. For a tiny model in
-fp32 on a CPU, a step gives the loss, gradient norm and weights of `transformers`.
+[fine-tuned](../guides/fine_tuning.md)** with `teson train`, and {refused} are refused.
+For a tiny model in fp32 on a CPU, a step gives the loss, gradient norm and weights of
+`transformers`.
 
 <!-- TESON_WRITE_DOCS=1 pytest -m soak tests/fine_tuning/architectures_test.py writes this page. -->
 
 ## Trained
 
-The [route](../guides/own_model.md#routes) and [packing](../guides/fine_tuning.md#packing) are decided
-for each job, so another configuration of the same architecture may get others.
+The [route](../guides/own_model.md#routes) and [packing](../guides/fine_tuning.md#packing) are
+decided for each job, so another configuration of the same architecture may get others.
 """
 COLUMNS = "\n| architectures | {} |\n|---|---|\n"
 OTHERS = {

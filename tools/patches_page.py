@@ -43,16 +43,17 @@ def describe(dependencies: list[Dependency]) -> list[str]:
 
 
 def describe_losses(table: object) -> str:
-    """Returns a table of the names that only cost a warning."""
-    lines = ["**Names that Tesón only reads.** If one is missing, a warning says what is lost:", ""]
-    lines += ["| Library | Names | Without them |", "|---|---|---|"]
+    """Returns a list of the names that only cost a warning."""
+    libraries: dict[str, list[str]] = {}
     for group in optional_groups(table):
-        names = []
+        names = libraries.setdefault(group.package, [])
         for owner in group.names:
             read = [name for name in group.names[owner].split() if not name.endswith("=")]
             names += read if group.names[owner] else owner.split("|")
-        listed = ", ".join(f"`{name.removeprefix('self.')}`" for name in names)
-        lines.append(f"| {group.package} | {listed} | {group.without} |")
+    lines = ["**Names that Tesón only reads.** If one is missing, a warning says what is lost.", ""]
+    for library, names in libraries.items():
+        if listed := ", ".join(f"`{name.removeprefix('self.')}`" for name in dict.fromkeys(names)):
+            lines.append(f"- {library}: {listed}")
     return "\n".join([*lines, ""])
 
 

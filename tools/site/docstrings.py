@@ -19,6 +19,8 @@ MADE_BY_USERS = {"KubernetesJob", "LocalJob", "ProcessJob", "RDMABuffer", "Slurm
 DESCRIBED_BASES = {"JobTrait", "Mesh"}
 # These are described, but users do not import them, so their headings have no module.
 UNEXPORTED = {"Mesh"}
+# The manual leaves out the names that exist only so that Monarch's programs find them.
+STUB = re.compile(r"Has no effect|Does nothing|Is not provided|Raises an error, since|Only fills in")
 SECTION = re.compile(r"^(Args|Returns|Raises):\n((?:    .*\n?)+)", re.M)
 Function = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -100,6 +102,12 @@ def prose(definition: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) -> 
     return "\n" + re.sub(r"\n{3,}", "\n\n", text).strip() + "\n" if text else ""
 
 
+def is_stub(definition: ast.stmt) -> bool:
+    if not isinstance(definition, (*Function, ast.ClassDef)):
+        return False
+    return bool(STUB.match(ast.get_docstring(definition) or ""))
+
+
 def code(text: str) -> str:
     return f"\n```python\n{text}\n```\n"
 
@@ -113,7 +121,7 @@ def class_parts(name: str, owner: ast.ClassDef, module: str) -> Iterator[str]:
         yield f"\nIt has the members of `{bases[0]}`.\n"
     undescribed = []
     for member, each in found.items():
-        if member.startswith("_"):
+        if member.startswith("_") or is_stub(each):
             continue
         if isinstance(each, Function) and prose(each):
             yield code(signature(f"{name}.{member}", each)) + prose(each)
@@ -134,6 +142,8 @@ def describe(path: str) -> str:
     definition, home = found
     if name == "*" and isinstance(definition, ast.Assign):
         return "".join(describe(f"{module}.{each}") for each in ast.literal_eval(definition.value))
+    if is_stub(definition):
+        return ""
     heading = f"\n### {name if name in UNEXPORTED else path}\n"
     if isinstance(definition, ast.ClassDef):
         return heading + "".join(class_parts(name, definition, home))

@@ -23,7 +23,8 @@ GENERATED = "<!-- Do not edit: tools/site/references.py writes this page. -->"
 COMMANDS_OPENING = """\
 `teson COMMAND --help` prints the same options, and which of them need or exclude others. The exit
 status is 0 for success, 1 for a failure, and 2 for a usage or configuration error. After an
-interrupt it is 130, but 1 under `teson torchrun`.
+interrupt it is 130, but 1 under `teson torchrun`, which also accepts
+[some options without effect](torchrun.md#differences-from-torchrun).
 
 `teson accelerate launch` and `teson deepspeed` take
 [those launchers' options](../guides/torchrun.md#other-launchers), and those of `teson torchrun`.
@@ -78,7 +79,7 @@ def options_of(command: str) -> list[Option]:
         for heading, block in blocks
         if heading not in ("Environment", "Example")
         for usage, meaning in entries_of(block)
-        if usage != "-h,--help"
+        if usage != "-h,--help" and meaning != "Has no effect"
     ]
 
 
@@ -90,7 +91,9 @@ def shared_options() -> list[Option]:
 def option_lists(options: list[Option]) -> str:
     lists: dict[str, str] = collections.defaultdict(str)
     for option in options:
-        lists[option.heading] += f"- `{option.usage}`<br>{as_text(option.meaning)}\n"
+        # A command's positional arguments come first among its options.
+        heading = "Options" if option.heading == "Positionals" else option.heading
+        lists[heading] += f"- `{option.usage}`<br>{as_text(option.meaning)}\n"
     return "".join(f"\n**{heading}**\n\n{lines}" for heading, lines in lists.items())
 
 

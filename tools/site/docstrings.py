@@ -20,7 +20,9 @@ DESCRIBED_BASES = {"JobTrait", "Mesh"}
 # These are described, but users do not import them, so their headings have no module.
 UNEXPORTED = {"Mesh"}
 # The manual leaves out the names that exist only so that Monarch's programs find them.
-STUB = re.compile(r"Has no effect|Does nothing|Is not provided|Raises an error, since|Only fills in")
+STUB = re.compile(
+    r"Has no effect|Does nothing|Is not provided|Raises an error, since|Only fills in"
+)
 SECTION = re.compile(r"^(Args|Returns|Raises):\n((?:    .*\n?)+)", re.M)
 Function = (ast.FunctionDef, ast.AsyncFunctionDef)
 

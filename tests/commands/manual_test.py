@@ -13,6 +13,8 @@ from operating import enter_checkout, shell
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$|^    (\S[^\n]*)$", re.MULTILINE | re.DOTALL)
 # Installation has tests of its own; here the programs are built already.
 BUILDING = ("pip install", "python3 -m venv", "make ", "cmake ", "tools/setup", "export PATH")
+# This stands for a run of the reader's own script.
+OWN_RUN = "runs/sft"
 
 
 def follow(case, page, section=None):
@@ -25,7 +27,7 @@ def follow(case, page, section=None):
             (case.folder / "my.toml").write_text(code)
         elif language == "python":
             printed += shell(case, "python -", code)
-        elif command and not command.startswith(BUILDING):
+        elif command and not command.startswith(BUILDING) and OWN_RUN not in command:
             printed += shell(case, command)
     return printed
 

@@ -78,12 +78,40 @@ def sample(values: Iterable[object], elements: int = _ELEMENTS) -> list[Tensor]:
 
     Nothing waits for a device until the copies are digested.
     """
+    return _joined([_pick(local, elements) for local in local_shards(values)])
+
+
+def _places_by_kind(picks: list[Tensor]) -> Iterable[list[int]]:
+    places: dict[object, list[int]] = {}
+    for place, each in enumerate(picks):
+        places.setdefault((each.device, each.dtype), []).append(place)
+    return places.values()
+
+
+def _joined(picks: list[Tensor]) -> list[Tensor]:
     import torch
 
-    parts: dict[object, list[Tensor]] = {}
-    for local in local_shards(values):
-        parts.setdefault((local.device, local.dtype), []).append(_pick(local, elements))
-    return [torch.cat(each) for each in parts.values()]
+    return [torch.cat([picks[place] for place in places]) for places in _places_by_kind(picks)]
+
+
+def _divided(parts: list[Tensor], picks: list[Tensor]) -> list[Tensor]:
+    """Reverses `_joined(picks)` on its fetched `parts`, and converts the values to fp64."""
+    found: dict[int, Tensor] = {}
+    for part, places in zip(parts, _places_by_kind(picks)):
+        sizes = [len(picks[place]) for place in places]
+        found.update(zip(places, part.real.double().contiguous().split_with_sizes(sizes)))
+    return [found[place] for place in range(len(picks))]
+
+
+def fetch(*samples: list[Tensor]) -> None:
+    """Replaces the samples' parts by copies in host memory, and waits only once for each GPU."""
+    import torch
+
+    gpus = {part.device for parts in samples for part in parts if part.is_cuda}
+    for parts in samples:
+        parts[:] = [x.to("cpu", non_blocking=True) if x.is_cuda else x.cpu() for x in parts]
+    for gpu in gpus:
+        torch.cuda.current_stream(gpu).synchronize()
 
 
 def hash_of(data: bytes, rank: int = 0, size: int = 5) -> int:
@@ -111,7 +139,8 @@ def digest(parts: list[Tensor], rank: int = 0, is_ordered: bool = False) -> int:
 
     if not parts:
         return 0
-    bits = torch.cat([part.cpu().real.double() for part in parts]).view(torch.int64)
+    fetch(parts)
+    bits = torch.cat([part.real.double() for part in parts]).view(torch.int64)
     return hash_of(bytes_of(bits if is_ordered else bits.sort().values), rank)
 
 
@@ -158,7 +187,7 @@ def _rounded_digests(parts: list[Tensor]) -> list[int]:
 
     digests = []
     for dtype in (torch.float64, torch.float16, torch.bfloat16):
-        rounded = [part.cpu().real.to(dtype) for part in parts]
+        rounded = [part.real.to(dtype) for part in parts]
         digests.append(digest([part[part != 0] for part in rounded if part.any()]))
     return digests
 
@@ -170,18 +199,21 @@ def full_sample(
     shards = list(local_shards(parameters))
     if not shards:
         return None
-    weights = [_pick(each, _ELEMENTS).cpu().real.double().contiguous() for each in shards]
+    picks = [_pick(each, _ELEMENTS) for each in shards]
+    weights = _joined(picks)
     states = local_shards(
         leaf for each in _state_of(optimizer, parameters) for leaf in leaves(each)
     )
-    largest = max(shards, key=lambda each: each.numel())
-    signs = (_pick(largest, 2 * _SIGNS)[:_SIGNS].real.float() > 0).tolist()
+    moments = sample(each for each in states if each.ndim)
+    largest = sample([max(shards, key=lambda each: each.numel())], 2 * _SIGNS)
+    fetch(weights, moments, largest)
+    signs = (largest[0][:_SIGNS].real.float() > 0).tolist()
     layout = [type(optimizer).__name__, *(tuple(each.shape) for each in shards)]
     return messages.Sample(
         unit=unit,
         layout=hash_of(repr(layout).encode()),
-        weights=_rounded_digests(sample(shards)),
-        optimizer=_rounded_digests(sample(each for each in states if each.ndim)),
-        parameters=[hash_of(bytes_of(each), size=3) for each in weights],
+        weights=_rounded_digests(weights),
+        optimizer=_rounded_digests(moments),
+        parameters=[hash_of(bytes_of(each), size=3) for each in _divided(weights, picks)],
         signs=sum(sign << place for place, sign in enumerate(signs)),
     )

@@ -285,9 +285,14 @@ class Steps:
         if self._is_in_round() and unit not in self._round.sampled:
             self._add_to_round(update)
         if update.before or unit is self._lead:
+            after = sampling.spot_sample(optimizer)
+            seen = self.passes.seen
+            sampling.fetch(*update.before or (), *after, seen.inputs, seen.losses)
             before = self._digests(update.before) if update.before else self._last_state
             unit.steady_steps = unit.steady_steps + 1 if before == self._last_state else 0
-            update.fingerprint = self._fingerprint(unit, optimizer, before or sampling.State())
+            update.fingerprint = self._fingerprint(
+                unit, optimizer, before or sampling.State(), self._digests(after)
+            )
         if unit is not self._lead:
             self._on_other_update(update)
         if unit is self._lead and update.fingerprint:
@@ -338,12 +343,12 @@ class Steps:
         return sampling.State(*(sampling.digest(parts, self._link.rank) for parts in spot or ()))
 
     def _fingerprint(
-        self, unit: Unit, optimizer: Optimizer, before: sampling.State
+        self, unit: Unit, optimizer: Optimizer, before: sampling.State, after: sampling.State
     ) -> messages.Step:
         rates = _rates_of(optimizer)
         step = self.passes.fingerprint()
         step.weights_before, step.optimizer_before = before
-        step.weights, step.optimizer = self._digests(sampling.spot_sample(optimizer))
+        step.weights, step.optimizer = after
         step.layout = unit.layout
         step.rates = sampling.hash_of(struct.pack(f"{len(rates)}f", *rates), self._link.rank)
         step.rate = rates[0] if math.isfinite(rates[0]) else None

@@ -5,17 +5,14 @@
 
 #include "teson/base/hash.h"
 #include "teson/base/pages.h"
-#include "teson/train/optim/adamw.h"
-#include "teson/train/optim/gradient_norm.h"
-#include "teson/train/optim/muon.h"
-#include "teson/train/optim/sgd.h"
+#include "teson/train/optim/update_kernels.h"
 
 namespace teson::train {
 namespace {
 
 class HostArrays final : public Arrays {
  public:
-  explicit HostArrays(HostKernels kernels) : kernels_(std::move(kernels)) {}
+  explicit HostArrays(HostKernels kernels) : kernels_{.host = std::move(kernels)} {}
 
   Array allocate(std::size_t elements) override {
     const auto pages = allocate_pages(elements * sizeof(float));
@@ -47,12 +44,6 @@ class HostArrays final : public Arrays {
     return [this](const float* array, std::span<float> into) { read(array, into); };
   }
 
-  void square_sums(std::span<const FlatBlock> blocks, const float* gradients,
-                   std::span<double> sums) override {
-    share(blocks.size(), [&](std::size_t first, std::size_t count) {
-      block_square_sums(blocks.subspan(first, count), gradients, sums.subspan(first, count));
-    });
-  }
   void digest(std::span<const std::span<const float>> pieces,
               std::span<std::uint64_t> digests) override {
     share(pieces.size(), [&](std::size_t first, std::size_t count) {
@@ -61,35 +52,13 @@ class HostArrays final : public Arrays {
     });
   }
 
-  void update(std::span<const FlatBlock> blocks, const AdamWStep& step, float* weights,
-              const float* gradients, float* m, float* v) override {
-    share(blocks.size(), [&](std::size_t first, std::size_t count) {
-      adamw_update(blocks.subspan(first, count), step, weights, gradients, m, v);
-    });
-  }
-  void update(std::span<const FlatBlock> blocks, const SgdStep& step, float* weights,
-              const float* gradients, float* m) override {
-    share(blocks.size(), [&](std::size_t first, std::size_t count) {
-      sgd_update(blocks.subspan(first, count), step, weights, gradients, m);
-    });
-  }
-  Result<void> update(std::int64_t rows, std::int64_t columns, const MuonStep& step, float* weights,
-                      const float* gradients, float* m) override {
-    return muon_update(kernels_.orthogonalize, rows, columns, step, weights, gradients, m);
-  }
-  void average(std::span<const FlatBlock> blocks, const float* changes, float passes,
-               float* weights) override {
-    for (const FlatBlock& block : blocks) {
-      for (std::int64_t i = block.begin; i < block.end; ++i)
-        weights[i] += changes[i] / passes;
-    }
-  }
+  const UpdateKernels* update_kernels() override { return &kernels_; }
 
  private:
   // Calls work(first, count) for parts of so many blocks, on the engine's threads.
   template <typename Work>
   void share(std::size_t blocks, const Work& work) {
-    kernels_.parallel_for(
+    kernels_.host.parallel_for(
         static_cast<std::int64_t>(blocks), [&](std::int64_t first, std::int64_t last) {
           work(static_cast<std::size_t>(first), static_cast<std::size_t>(last - first));
         });
@@ -104,7 +73,7 @@ class HostArrays final : public Arrays {
     });
   }
 
-  HostKernels kernels_;
+  UpdateKernels kernels_;
 };
 
 }  // namespace

@@ -22,9 +22,7 @@ class Communicator;
 
 namespace teson::train {
 
-struct AdamWStep;
-struct MuonStep;
-struct SgdStep;
+struct UpdateKernels;
 
 /// Memory of an Arrays, which frees itself.
 using Array = std::unique_ptr<float[], std::function<void(float*)>>;
@@ -40,8 +38,7 @@ struct OrderedSum {
 /// lie where the engine computes, perhaps on a device. There only these calls may look behind a
 /// `float*`, and they are queued on the current stream.
 ///
-/// Weights, gradients and moments have the bits that ordinary memory would give them, if the device
-/// adds, multiplies, divides and takes roots as IEEE 754 says. One thread at a time. What cannot be
+/// Sums have the bits that ordinary memory would give them. One thread at a time. What cannot be
 /// done (no memory, a device that is lost) is thrown.
 class Arrays {
  public:
@@ -79,23 +76,12 @@ class Arrays {
   using Reader = std::function<void(const float* array, std::span<float> into)>;
   virtual Reader concurrent_reader() = 0;
 
-  /// As block_square_sums; on a device the sums may be rounded in another way, always the same.
-  virtual void square_sums(std::span<const FlatBlock> blocks, const float* gradients,
-                           std::span<double> sums) = 0;
   /// A hash of each piece, of flat_block floats at most. Hosts and devices have different ones.
   virtual void digest(std::span<const std::span<const float>> pieces,
                       std::span<std::uint64_t> digests) = 0;
 
-  /// adamw_update, sgd_update and muon_update. No block is an averaged one.
-  virtual void update(std::span<const FlatBlock> blocks, const AdamWStep& step, float* weights,
-                      const float* gradients, float* m, float* v) = 0;
-  virtual void update(std::span<const FlatBlock> blocks, const SgdStep& step, float* weights,
-                      const float* gradients, float* m) = 0;
-  virtual Result<void> update(std::int64_t rows, std::int64_t columns, const MuonStep& step,
-                              float* weights, const float* gradients, float* m) = 0;
-  /// For averaged blocks: weights[i] += changes[i] / passes.
-  virtual void average(std::span<const FlatBlock> blocks, const float* changes, float passes,
-                       float* weights) = 0;
+  /// What the optimizers compute with. Null for the arrays of a script, which has its own.
+  virtual const UpdateKernels* update_kernels() { return nullptr; }
 };
 
 /// What the call returns, a Result; `failed` with what it throws. For calls of Arrays while the

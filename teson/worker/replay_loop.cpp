@@ -16,6 +16,7 @@
 #include "teson/data/origins.h"
 #include "teson/job/model_kind.h"
 #include "teson/job/replay_order.h"
+#include "teson/train/optim/gradient_norm.h"
 
 namespace teson::worker {
 namespace {
@@ -99,7 +100,7 @@ class StepExplainer {
   Result<std::vector<double>> squares_by_parameter(const float* gradient) const {
     const train::ShardedState& shard = replica_.shard();
     std::vector<double> blocks(shard.blocks().size());
-    replica_.arrays().square_sums(shard.blocks(), gradient, blocks);
+    train::block_square_sums(*replica_.arrays().update_kernels(), shard.blocks(), gradient, blocks);
     std::vector<double> squares(replica_.engine().whole_layout().entries.size());
     std::size_t index = shard.partition() != nullptr ? shard.partition()->first_entry() : 0;
     for (auto block = blocks.begin(); const train::FlatEntry& entry : shard.layout().entries) {

@@ -53,8 +53,6 @@ cuda::Gpu idle_gpu() {
 // Host arrays in all but their connections.
 class FabricArrays final : public train::Arrays {
  public:
-  using Blocks = std::span<const train::FlatBlock>;
-
   FabricArrays(const NcclApi& api, std::function<void()> on_connect)
       : api_(api), on_connect_(std::move(on_connect)) {}
 
@@ -76,28 +74,11 @@ class FabricArrays final : public train::Arrays {
   void read(const float* array, std::span<float> into) override { host_->read(array, into); }
   void write(std::span<const float> from, float* array) override { host_->write(from, array); }
   Reader concurrent_reader() override { return host_->concurrent_reader(); }
-  void square_sums(Blocks blocks, const float* gradients, std::span<double> sums) override {
-    host_->square_sums(blocks, gradients, sums);
-  }
   void digest(std::span<const std::span<const float>> pieces,
               std::span<std::uint64_t> digests) override {
     host_->digest(pieces, digests);
   }
-  void update(Blocks blocks, const train::AdamWStep& step, float* weights, const float* gradients,
-              float* m, float* v) override {
-    host_->update(blocks, step, weights, gradients, m, v);
-  }
-  void update(Blocks blocks, const train::SgdStep& step, float* weights, const float* gradients,
-              float* m) override {
-    host_->update(blocks, step, weights, gradients, m);
-  }
-  Result<void> update(std::int64_t rows, std::int64_t columns, const train::MuonStep& step,
-                      float* weights, const float* gradients, float* m) override {
-    return host_->update(rows, columns, step, weights, gradients, m);
-  }
-  void average(Blocks blocks, const float* changes, float passes, float* weights) override {
-    host_->average(blocks, changes, passes, weights);
-  }
+  const train::UpdateKernels* update_kernels() override { return host_->update_kernels(); }
 
  private:
   NcclApi api_;

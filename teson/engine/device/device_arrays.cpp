@@ -1,14 +1,13 @@
 #include "teson/engine/device/device_arrays.h"
 
 #include <algorithm>
-#include <cmath>
-#include <limits>
 #include <memory>
 #include <optional>
 #include <utility>
+#include <variant>
 #include <vector>
 
-#include <ATen/TensorOperators.h>
+#include <ATen/ops/add.h>
 #include <ATen/ops/cat.h>
 #include <ATen/ops/div.h>
 #include <ATen/ops/mul.h>
@@ -20,78 +19,47 @@
 #include "teson/engine/torch_backend.h"
 #include "teson/engine/torch_error.h"
 #include "teson/train/gpu/gpu_arrays.h"
-#include "teson/train/optim/adamw.h"
-#include "teson/train/optim/muon.h"
-#include "teson/train/optim/sgd.h"
+#include "teson/train/optim/update_kernels.h"
 
 namespace teson::engine {
 namespace {
 
 using train::FlatBlock;
 
-std::int64_t size_of(const FlatBlock& block) {
-  return block.end - block.begin;
-}
-
-// Blocks that lie behind each other and are treated alike.
-struct Range {
-  std::int64_t begin, elements;
-  bool decay;
-};
-
-std::vector<Range> ranges_of(std::span<const FlatBlock> blocks, std::int64_t elements_at_once) {
-  std::vector<Range> ranges;
-  for (const FlatBlock& block : blocks) {
-    if (!ranges.empty()) {
-      Range& last = ranges.back();
-      if (last.begin + last.elements == block.begin && last.decay == block.decay &&
-          last.elements + size_of(block) <= elements_at_once) {
-        last.elements += size_of(block);
-        continue;
-      }
-    }
-    ranges.push_back({block.begin, size_of(block), block.decay});
-  }
-  return ranges;
-}
-
-at::Tensor number(float value) {
-  return at::scalar_tensor(value, at::kFloat);
-}
-
 at::Tensor host_view(std::span<const float> floats) {
   return tensor_at(c10::kCPU, floats.data(), {std::ssize(floats)});
 }
 
-class DeviceArrays final : public train::GpuArrays {
+class DeviceArrays final : public train::GpuArrays, public train::DeviceOperators {
  public:
   DeviceArrays(c10::Device device, std::int64_t elements, std::optional<train::ArrayKernels> fused)
       : GpuArrays(gpu_of(device), elements, std::move(fused)), device_(device) {}
 
+  const train::UpdateKernels* update_kernels() override { return &kernels_; }
+
+  void compute(std::span<float> result, const float* left, Operator how, Operand right) override;
+  void square_root(std::span<float> result, const float* values) override;
+  Result<void> orthogonalize(float* matrix, std::int64_t rows, std::int64_t columns) override {
+    return engine::orthogonalize(device_, matrix, rows, columns);
+  }
   void square_sums(std::span<const FlatBlock> blocks, const float* gradients,
                    std::span<double> sums) override;
 
-  void update(std::span<const FlatBlock> blocks, const train::AdamWStep& step, float* weights,
-              const float* gradients, float* m, float* v) override;
-  void update(std::span<const FlatBlock> blocks, const train::SgdStep& step, float* weights,
-              const float* gradients, float* m) override;
-  Result<void> update(std::int64_t rows, std::int64_t columns, const train::MuonStep& step,
-                      float* weights, const float* gradients, float* m) override;
-  void average(std::span<const FlatBlock> blocks, const float* changes, float passes,
-               float* weights) override;
+  std::span<float> temporary(int number) override {
+    return {workspace_.get() + number * at_once_, static_cast<std::size_t>(at_once_)};
+  }
+  train::Array allocate_temporary(std::size_t elements) override { return allocate(elements); }
+  const train::ArrayKernels* fused() const override { return fused_ ? &*fused_ : nullptr; }
 
  private:
   template <typename Count>
   at::Tensor of(const float* array, Count elements) const {
     return tensor_at(device_, array, {static_cast<std::int64_t>(elements)});
   }
-  // The start of one half of the workspace.
-  at::Tensor temporary(int half, std::int64_t elements) const {
-    return of(workspace_.get() + half * at_once_, elements);
-  }
   void copy_rows(Pieces pieces, const at::Tensor& rows) const;
 
   c10::Device device_;
+  const train::UpdateKernels kernels_{.device = this};
 };
 
 // Piece i goes to row i of [n, flat_block], padded with zeros.
@@ -128,77 +96,35 @@ void DeviceArrays::square_sums(std::span<const FlatBlock> blocks, const float* g
   });
 }
 
-// Unfused, each line rounds as the loop of adamw_update does, except that CUDA divides by a scalar
-// through its reciprocal.
-void DeviceArrays::update(std::span<const FlatBlock> blocks, const train::AdamWStep& step,
-                          float* weights, const float* gradients, float* m, float* v) {
+void DeviceArrays::compute(std::span<float> result, const float* left, Operator how,
+                           Operand right) {
   in_few_words([&] {
-    for (const Range& range :
-         ranges_of(blocks, fused_ ? std::numeric_limits<std::int32_t>::max() : at_once_)) {
-      if (fused_) {
-        fused_->adamw(step, range.decay,
-                      {weights + range.begin, static_cast<std::size_t>(range.elements)},
-                      gradients + range.begin, m + range.begin, v + range.begin);
-        continue;
-      }
-      const float decay = range.decay ? step.weight_decay : 0.0F;
-      const at::Tensor w = of(weights + range.begin, range.elements);
-      const at::Tensor first = of(m + range.begin, range.elements);
-      const at::Tensor second = of(v + range.begin, range.elements);
-      at::Tensor gradient = temporary(0, range.elements), change = temporary(1, range.elements);
-      at::mul_out(gradient, of(gradients + range.begin, range.elements),
-                  number(step.gradient_scale));
-      first.add_(at::sub_out(change, gradient, first).mul_(1.0F - step.beta1));
-      second.mul_(step.beta2).add_(gradient.mul_(gradient).mul_(1.0F - step.beta2));
-      const at::Tensor denominator =
-          at::sqrt_out(gradient, second).div_(std::sqrt(step.bias_correction2)).add_(step.epsilon);
-      at::div_out(change, first, denominator).mul_(step.learning_rate / step.bias_correction1);
-      w.mul_(1.0F - step.learning_rate * decay).sub_(change);
+    const float* const number = std::get_if<float>(&right);
+    const at::Tensor first = of(left, result.size());
+    const at::Tensor second = number != nullptr ? at::scalar_tensor(*number, at::kFloat)
+                                                : of(std::get<const float*>(right), result.size());
+    at::Tensor out = of(result.data(), result.size());
+    switch (how) {
+      case Operator::add:
+        at::add_out(out, first, second);
+        break;
+      case Operator::subtract:
+        at::sub_out(out, first, second);
+        break;
+      case Operator::multiply:
+        at::mul_out(out, first, second);
+        break;
+      case Operator::divide:
+        at::div_out(out, first, second);
+        break;
     }
   });
 }
 
-void DeviceArrays::update(std::span<const FlatBlock> blocks, const train::SgdStep& step,
-                          float* weights, const float* gradients, float* m) {
+void DeviceArrays::square_root(std::span<float> result, const float* values) {
   in_few_words([&] {
-    for (const Range& range : ranges_of(blocks, at_once_)) {
-      const float decay = range.decay ? step.weight_decay : 0.0F;
-      const at::Tensor w = of(weights + range.begin, range.elements);
-      const at::Tensor momentum = of(m + range.begin, range.elements);
-      at::Tensor gradient = temporary(0, range.elements), change = temporary(1, range.elements);
-      at::mul_out(gradient, of(gradients + range.begin, range.elements),
-                  number(step.gradient_scale));
-      momentum.mul_(step.momentum).add_(gradient.add_(at::mul_out(change, w, number(decay))));
-      w.sub_(at::mul_out(change, momentum, number(step.learning_rate)));
-    }
-  });
-}
-
-Result<void> DeviceArrays::update(std::int64_t rows, std::int64_t columns,
-                                  const train::MuonStep& step, float* weights,
-                                  const float* gradients, float* m) {
-  return in_few_words([&]() -> Result<void> {
-    const std::int64_t elements = rows * columns;
-    const at::Tensor w = of(weights, elements), momentum = of(m, elements);
-    const at::Tensor gradient = of(gradients, elements) * step.gradient_scale;
-    momentum.mul_(step.momentum).add_(gradient);
-    const at::Tensor direction = gradient + momentum * step.momentum;
-    TESON_TRY_VOID(orthogonalize(device_, direction.mutable_data_ptr<float>(), rows, columns));
-    w.mul_(1.0F - step.learning_rate * step.weight_decay)
-        .sub_(direction * train::muon_step_length(rows, columns, step));
-    return {};
-  });
-}
-
-void DeviceArrays::average(std::span<const FlatBlock> blocks, const float* changes, float passes,
-                           float* weights) {
-  in_few_words([&] {
-    for (const Range& range : ranges_of(blocks, at_once_)) {
-      of(weights + range.begin, range.elements)
-          .add_(temporary(0, range.elements)
-                    .copy_(of(changes + range.begin, range.elements))
-                    .div_(passes));
-    }
+    at::Tensor out = of(result.data(), result.size());
+    at::sqrt_out(out, of(values, result.size()));
   });
 }
 

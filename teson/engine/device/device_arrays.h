@@ -22,8 +22,7 @@ std::span<std::byte> bytes_of(const at::Tensor& tensor);
 /// Writes a model's initial values from element `begin` on, but not its gaps, to a flat tensor.
 Result<void> copy_initial(const train::Model& model, std::int64_t begin, const at::Tensor& into);
 
-/// train::GpuArrays with the optimizers. What the `fused` kernels cannot do is done by libtorch's
-/// operators, which compute in the workspace, except for Muon.
+/// train::GpuArrays with the operators of optimizers, which are libtorch's.
 std::unique_ptr<train::Arrays> device_arrays(c10::Device device, std::int64_t elements,
                                              const std::optional<train::ArrayKernels>& fused = {});
 

@@ -15,6 +15,7 @@
 #include "teson/engine/devices.h"
 #include "teson/engine/llama_engine.h"
 #include "teson/train/optim/adamw.h"
+#include "teson/train/optim/gradient_norm.h"
 #include "teson/train/optim/muon.h"
 #include "teson/train/optim/sgd.h"
 #include "teson/train/testing.h"
@@ -38,6 +39,7 @@ struct Side {
     }
     arrays->write(engine->model().master(), weights.get());
   }
+  const train::UpdateKernels& kernels() const { return *arrays->update_kernels(); }
   std::vector<float> read(float* array) const {
     std::vector<float> values(elements);
     arrays->read(array, values);
@@ -83,22 +85,23 @@ class DeviceArraysTest : public testing::TestWithParam<bool> {
 TEST_P(DeviceArraysTest, optimizers_give_the_bits_of_ordinary_memory) {
   for (std::int64_t update = 1; update <= 3; ++update) {
     for (Side* side : {&host_, &device_}) {
-      side->arrays->update(blocks_, train::adamw_step(config_.optimizer, 1e-2, update, 0.7F),
-                           side->weights.get(), side->gradient.get(), side->m.get(), side->v.get());
+      train::adamw_update(side->kernels(), blocks_,
+                          train::adamw_step(config_.optimizer, 1e-2, update, 0.7F),
+                          side->weights.get(), side->gradient.get(), side->m.get(), side->v.get());
     }
   }
   expect_equal("adamw");
   for (Side* side : {&host_, &device_}) {
-    side->arrays->update(blocks_, train::SgdStep{0.1F, 0.9F, 0.01F, 0.3F}, side->weights.get(),
-                         side->gradient.get(), side->m.get());
-    side->arrays->average(blocks_, side->gradient.get(), 3, side->weights.get());
+    train::sgd_update(side->kernels(), blocks_, train::SgdStep{0.1F, 0.9F, 0.01F, 0.3F},
+                      side->weights.get(), side->gradient.get(), side->m.get());
+    train::average_update(side->kernels(), blocks_, side->gradient.get(), 3, side->weights.get());
     side->arrays->add(side->m.get(), side->gradient.get(), side->elements);
   }
   expect_equal("sgd and averages");
   for (Side* side : {&host_, &device_}) {
     const auto& matrix = side->engine->layout().entries.front();
-    ASSERT_TRUE(side->arrays->update(
-        matrix.shape[0], matrix.shape[1], train::MuonStep{0.1F, 0.9F, 0.01F, 0.3F},
+    ASSERT_TRUE(train::muon_update(
+        side->kernels(), matrix.shape[0], matrix.shape[1], train::MuonStep{0.1F, 0.9F, 0.01F, 0.3F},
         side->weights.get() + matrix.offset, side->gradient.get() + matrix.offset,
         side->m.get() + matrix.offset));
   }
@@ -133,14 +136,14 @@ TEST_P(DeviceArraysTest, a_digest_depends_on_every_bit_and_place_but_not_on_othe
 
 TEST_P(DeviceArraysTest, square_sums_differ_by_rounding_alone_and_not_by_who_asks) {
   std::vector<double> expected(blocks_.size()), found = expected, alone = expected;
-  host_.arrays->square_sums(blocks_, host_.gradient.get(), expected);
-  device_.arrays->square_sums(blocks_, device_.gradient.get(), found);
+  train::block_square_sums(host_.kernels(), blocks_, host_.gradient.get(), expected);
+  train::block_square_sums(device_.kernels(), blocks_, device_.gradient.get(), found);
   for (std::size_t i = 0; i < blocks_.size(); ++i)
     EXPECT_NEAR(found[i], expected[i], 1e-13 * expected[i]) << i;
   const std::size_t half = blocks_.size() / 2;
   for (const auto& [first, count] : {std::pair(half, blocks_.size() - half), std::pair(0UL, half)})
-    device_.arrays->square_sums(std::span(blocks_).subspan(first, count), device_.gradient.get(),
-                                std::span(alone).subspan(first, count));
+    train::block_square_sums(device_.kernels(), std::span(blocks_).subspan(first, count),
+                             device_.gradient.get(), std::span(alone).subspan(first, count));
   EXPECT_EQ(alone, found);
 }
 
@@ -207,10 +210,10 @@ TEST(DeviceArrays, a_fused_step_moves_under_50_bytes_a_parameter_and_digests_are
     arrays->write(values, at);
     const std::size_t before = test_device::counters().fused_bytes;
     std::vector<double> sums(blocks.size());
-    arrays->square_sums(blocks, at + elements, sums);
+    train::block_square_sums(*arrays->update_kernels(), blocks, at + elements, sums);
     const std::uint64_t of_gradient = train::digest_of(*arrays, {at + elements, elements - 1});
-    arrays->update(blocks, train::adamw_step({}, 1e-2, 1, 1), at, at + elements, at + 2 * elements,
-                   at + 3 * elements);
+    train::adamw_update(*arrays->update_kernels(), blocks, train::adamw_step({}, 1e-2, 1, 1), at,
+                        at + elements, at + 2 * elements, at + 3 * elements);
     digests.insert(mix({of_gradient, train::digest_of(*arrays, {at, 3 * elements / 8})}));
     const std::size_t bytes = test_device::counters().fused_bytes - before;
     // 28 for AdamW, 4 for the norm, 5.5 for digests, and in so small a model 2 for their keys.

@@ -11,6 +11,8 @@
 
 namespace teson::train {
 
+struct AdamWStep;
+
 /// The text of array_kernels.cu.
 extern const std::string_view array_kernels_source;
 

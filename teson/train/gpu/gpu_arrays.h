@@ -14,8 +14,8 @@
 namespace teson::train {
 
 /// What scripts and `teson train` both do with arrays on a GPU: memory, copies, sums, digests and
-/// transfers. It does not link libtorch. The optimizers and their gradient norm are left to
-/// engine::device_arrays, since a script has its own.
+/// transfers. It does not link libtorch. The operators of optimizers are left to
+/// engine::device_arrays, since a script has its own optimizer.
 ///
 /// Without the `fused` kernels, torch's operators give the same bits. They compute in one fixed
 /// workspace, whose size follows from the model's `elements` (plan/device_buffers.h).

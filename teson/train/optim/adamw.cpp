@@ -1,6 +1,10 @@
 #include "teson/train/optim/adamw.h"
 
 #include <cmath>
+#include <iterator>
+#include <limits>
+
+#include "teson/train/gpu/array_kernels.h"
 
 namespace teson::train {
 namespace {
@@ -22,6 +26,27 @@ void update_block(const AdamWStep& step, float weight_decay, float* __restrict w
     v[i] = second;
     weights[i] = weights[i] * keep - step_size * (first / denominator);
   }
+}
+
+// Each line rounds as the loop above does, except for the division by a number.
+void update_block_unfused(DeviceOperators& device, const AdamWStep& step, float weight_decay,
+                          float* weights, const float* gradients, float* m, float* v,
+                          std::int64_t count) {
+  using enum DeviceOperators::Operator;
+  const DeviceVector w(device, weights, count), first(device, m, count), second(device, v, count);
+  const DeviceVector gradient(device, device.temporary(0).data(), count);
+  const DeviceVector change(device, device.temporary(1).data(), count);
+  gradient.set(gradients, multiply, step.gradient_scale);
+  change.set(gradient.data(), subtract, first.data()).then(multiply, 1.0F - step.beta1);
+  first.then(add, change.data());
+  gradient.then(multiply, gradient.data()).then(multiply, 1.0F - step.beta2);
+  second.then(multiply, step.beta2).then(add, gradient.data());
+
+  const DeviceVector& denominator = gradient.set_to_root(second.data());
+  denominator.then(divide, std::sqrt(step.bias_correction2)).then(add, step.epsilon);
+  change.set(first.data(), divide, denominator.data());
+  change.then(multiply, step.learning_rate / step.bias_correction1);
+  w.then(multiply, 1.0F - step.learning_rate * weight_decay).then(subtract, change.data());
 }
 
 }  // namespace
@@ -48,6 +73,30 @@ void adamw_update(std::span<const FlatBlock> blocks, const AdamWStep& step, floa
     const std::int64_t at = block.begin;
     update_block(step, block.decay ? step.weight_decay : 0.0F, weights + at, gradients + at, m + at,
                  v + at, block.end - at);
+  }
+}
+
+void adamw_update(const UpdateKernels& kernels, std::span<const FlatBlock> blocks,
+                  const AdamWStep& step, float* weights, const float* gradients, float* m,
+                  float* v) {
+  if (kernels.device == nullptr) {
+    return kernels.on_host_threads(blocks, [&](auto part, std::size_t) {
+      adamw_update(part, step, weights, gradients, m, v);
+    });
+  }
+  DeviceOperators& device = *kernels.device;
+  const ArrayKernels* const fused = device.fused();
+  const std::int64_t elements_max =
+      fused != nullptr ? std::numeric_limits<std::int32_t>::max() : std::ssize(device.temporary(0));
+  for (const FlatBlock& block : joined_blocks(blocks, elements_max)) {
+    const std::int64_t at = block.begin;
+    if (fused != nullptr) {
+      fused->adamw(step, block.decay, {weights + at, weights + block.end}, gradients + at, m + at,
+                   v + at);
+    } else {
+      update_block_unfused(device, step, block.decay ? step.weight_decay : 0.0F, weights + at,
+                           gradients + at, m + at, v + at, block.end - at);
+    }
   }
 }
 

@@ -5,6 +5,7 @@
 
 #include "teson/job/config.h"
 #include "teson/train/flat_layout.h"
+#include "teson/train/optim/update_kernels.h"
 
 namespace teson::train {
 
@@ -36,5 +37,9 @@ AdamWStep adamw_step(const job::OptimizerSection& config, double learning_rate, 
 /// four arrays are those of the whole layout and do not overlap.
 void adamw_update(std::span<const FlatBlock> blocks, const AdamWStep& step, float* weights,
                   const float* gradients, float* m, float* v);
+/// The same wherever the arrays lie. No block is an averaged one.
+void adamw_update(const UpdateKernels& kernels, std::span<const FlatBlock> blocks,
+                  const AdamWStep& step, float* weights, const float* gradients, float* m,
+                  float* v);
 
 }  // namespace teson::train

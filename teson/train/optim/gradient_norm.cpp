@@ -40,6 +40,14 @@ void block_square_sums(std::span<const FlatBlock> blocks, const float* gradients
   }
 }
 
+void block_square_sums(const UpdateKernels& kernels, std::span<const FlatBlock> blocks,
+                       const float* gradients, std::span<double> sums) {
+  if (kernels.device != nullptr) return kernels.device->square_sums(blocks, gradients, sums);
+  kernels.on_host_threads(blocks, [&](std::span<const FlatBlock> part, std::size_t first) {
+    block_square_sums(part, gradients, sums.subspan(first, part.size()));
+  });
+}
+
 double combine_square_sums(std::span<const double> sums) {
   if (sums.empty()) return 0.0;
   if (sums.size() == 1) return sums.front();

@@ -3,6 +3,7 @@
 #include <span>
 
 #include "teson/train/flat_layout.h"
+#include "teson/train/optim/update_kernels.h"
 
 namespace teson::train {
 
@@ -11,6 +12,9 @@ namespace teson::train {
 /// Whoever holds a block gets the same bits, whatever its alignment.
 void block_square_sums(std::span<const FlatBlock> blocks, const float* gradients,
                        std::span<double> sums);
+/// The same wherever the gradients lie.
+void block_square_sums(const UpdateKernels& kernels, std::span<const FlatBlock> blocks,
+                       const float* gradients, std::span<double> sums);
 
 /// Adds the blocks' sums along a balanced binary tree over their numbers.
 double combine_square_sums(std::span<const double> sums);

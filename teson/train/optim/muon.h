@@ -1,7 +1,7 @@
 #pragma once
 
 #include "teson/base/error.h"
-#include "teson/train/arrays.h"
+#include "teson/train/optim/update_kernels.h"
 
 namespace teson::train {
 
@@ -13,16 +13,11 @@ struct MuonStep {
   float gradient_scale = 1;  ///< multiplied into each gradient
 };
 
-/// How far a step goes along an orthogonal direction. So it is as long as AdamW's, and both take
-/// one learning rate (Liu et al., 2025).
-float muon_step_length(std::int64_t rows, std::int64_t columns, const MuonStep& step);
-
 /// One matrix, [rows, columns], whose weights, gradient and momentum are given. With g = gradient ·
 /// scale:
 ///   m = momentum · m + g
 ///   w = (1 - lr · decay) · w - lr · 0.2 · sqrt(max(rows, columns)) · orthogonal(g + momentum · m)
-Result<void> muon_update(const Orthogonalize& orthogonalize, std::int64_t rows,
-                         std::int64_t columns, const MuonStep& step, float* weights,
-                         const float* gradients, float* m);
+Result<void> muon_update(const UpdateKernels& kernels, std::int64_t rows, std::int64_t columns,
+                         const MuonStep& step, float* weights, const float* gradients, float* m);
 
 }  // namespace teson::train

@@ -90,7 +90,7 @@ Optimizer::Optimizer(const job::Config& config, ShardedState& state, std::vector
 Result<std::vector<double>> Optimizer::square_sums(const float* sum) const {
   const profile::Scope scope(profile::Label{.name = "gradient norm"});
   std::vector<double> own(blocks_.size());
-  state_.arrays().square_sums(blocks_, sum, own);
+  block_square_sums(*state_.arrays().update_kernels(), blocks_, sum, own);
   return state_.gather_by_block(own);
 }
 
@@ -181,7 +181,7 @@ void Optimizer::balance(std::span<const FlatBlock> blocks, const float* excess,
 
 Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std::size_t entry,
                                std::span<const FlatBlock> blocks) {
-  Arrays& arrays = state_.arrays();
+  const UpdateKernels& kernels = *state_.arrays().update_kernels();
   std::array<float*, 3> origins = state_.places_of(piece);
   for (float*& origin : origins)
     origin -= piece.place;  // blocks count from the shard's start
@@ -190,7 +190,7 @@ Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std
   if (parameter.is_balanced()) {
     balance(blocks, step.sum, weights);
   } else if (parameter.is_averaged()) {
-    arrays.average(blocks, step.sum, step.passes, weights);
+    average_update(kernels, blocks, step.sum, step.passes, weights);
   }
   if (parameter.is_averaged() || !step.has_gradient(entry)) return {};
 
@@ -201,19 +201,20 @@ Result<void> Optimizer::update(const Step& step, const Shards::Piece& piece, std
   if (rule.method == job::Method::muon) {
     // Shards leave its matrices whole.
     const std::int64_t at = blocks.front().begin;
-    return arrays.update(parameter.shape[0], parameter.shape[1],
-                         MuonStep{static_cast<float>(rate), momentum, decay, step.gradient_scale},
-                         weights + at, step.sum + at, m + at);
+    return muon_update(kernels, parameter.shape[0], parameter.shape[1],
+                       MuonStep{static_cast<float>(rate), momentum, decay, step.gradient_scale},
+                       weights + at, step.sum + at, m + at);
   }
   if (rule.method == job::Method::sgd) {
-    arrays.update(blocks, SgdStep{static_cast<float>(rate), momentum, decay, step.gradient_scale},
-                  weights, step.sum, m);
+    sgd_update(kernels, blocks,
+               SgdStep{static_cast<float>(rate), momentum, decay, step.gradient_scale}, weights,
+               step.sum, m);
     return {};
   }
   const std::int64_t updates = state_.training().updates - missed_updates(entry);
   AdamWStep adamw = adamw_step(config_.optimizer, rate, updates, step.gradient_scale);
   adamw.weight_decay = decay;
-  arrays.update(blocks, adamw, weights, step.sum, m, v);
+  adamw_update(kernels, blocks, adamw, weights, step.sum, m, v);
   return {};
 }
 

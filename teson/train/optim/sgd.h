@@ -3,6 +3,7 @@
 #include <span>
 
 #include "teson/train/flat_layout.h"
+#include "teson/train/optim/update_kernels.h"
 
 namespace teson::train {
 
@@ -21,5 +22,8 @@ struct SgdStep {
 /// What adamw_update says of rounding, cuts and gaps holds here, too.
 void sgd_update(std::span<const FlatBlock> blocks, const SgdStep& step, float* weights,
                 const float* gradients, float* m);
+/// The same wherever the arrays lie. No block is an averaged one.
+void sgd_update(const UpdateKernels& kernels, std::span<const FlatBlock> blocks,
+                const SgdStep& step, float* weights, const float* gradients, float* m);
 
 }  // namespace teson::train

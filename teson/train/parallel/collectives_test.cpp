@@ -84,7 +84,6 @@ struct NoTransport final : Transport {
 };
 
 struct CountedAdds : Arrays {
-  using Blocks = std::span<const FlatBlock>;
   void add(float*, const float*, std::size_t) override { ++launches; }
   void sum_in_order(std::span<const OrderedSum> sums, int) override {
     launches += (sums.size() + 63) / 64;
@@ -100,15 +99,7 @@ struct CountedAdds : Arrays {
   void read(const float*, std::span<float>) override {}
   void write(std::span<const float>, float*) override {}
   Reader concurrent_reader() override { return {}; }
-  void square_sums(Blocks, const float*, std::span<double>) override {}
   void digest(std::span<const std::span<const float>>, std::span<std::uint64_t>) override {}
-  void update(Blocks, const AdamWStep&, float*, const float*, float*, float*) override {}
-  void update(Blocks, const SgdStep&, float*, const float*, float*) override {}
-  Result<void> update(std::int64_t, std::int64_t, const MuonStep&, float*, const float*,
-                      float*) override {
-    return {};
-  }
-  void average(Blocks, const float*, float, float*) override {}
 
   std::size_t launches = 0;
 };

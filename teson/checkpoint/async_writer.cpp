@@ -19,6 +19,7 @@ struct AsyncWriter::State {
         annotate(std::move(annotate_)) {}
 
   void run();
+  void fill();
   Outcome write();
 
   const Store& store;
@@ -39,8 +40,17 @@ struct AsyncWriter::State {
   Thread thread;
 };
 
+// After an error the write still runs, and fails, since the others of the team wait for this one.
+void AsyncWriter::State::fill() {
+  const auto filled = copy.fill ? copy.fill() : Result<void>();
+  if (filled) return;
+  for (Section& section : copy.sections)
+    section.source = Source{section.size(), [filled](std::uint64_t, auto) { return filled; }};
+}
+
 Outcome AsyncWriter::State::write() {
   const Instant begin = now();
+  fill();
   std::uint64_t bytes = 0;
   for (const Section& section : copy.sections)
     bytes += section.size();

@@ -328,7 +328,12 @@ std::span<std::byte> StateCopy::add(std::string name, std::size_t bytes,
                                     std::vector<Piece> pieces) {
   if (memory_.size() == sections.size()) memory_.emplace_back();
   Memory& memory = memory_[sections.size()];
-  if (memory.bytes != bytes) memory = {allocate_pages(bytes), bytes};
+  // A script's state grows a little from save to save, and new pages take longer than the copy.
+  if (memory.bytes < bytes) {
+    const std::size_t room = bytes + bytes / 64;
+    memory = {};
+    memory = {allocate_pages(room), room};
+  }
   sections.push_back({std::move(name), {memory.place.get(), bytes}, std::move(pieces)});
   return {memory.place.get(), bytes};
 }

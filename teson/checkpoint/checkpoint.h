@@ -41,13 +41,19 @@ struct Section {
 /// Sections, most of them in memory of their own.
 struct StateCopy {
   std::vector<Section> sections;
+  /// If set, AsyncWriter calls this on its own thread to complete the sections' bytes.
+  using Fill = std::function<Result<void>()>;
+  Fill fill;
 
   /// Adds one in memory of its own. Returns its bytes, which are undefined.
   std::span<std::byte> add(std::string name, std::size_t bytes, std::vector<Piece> pieces = {});
   /// Adds one that lies elsewhere.
   void add(Section section);
-  /// Removes all. Their own memory stays, for as many sections of the same sizes.
-  void clear() { sections.clear(); }
+  /// Removes all. Their own memory stays, for as many sections of about the same sizes.
+  void clear() {
+    sections.clear();
+    fill = nullptr;
+  }
 
  private:
   struct Memory {

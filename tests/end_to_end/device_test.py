@@ -20,8 +20,8 @@ def meshes_and_faults_keep_the_hash(case):
     killed = train(case, mesh(2, 2), faults=["kill:reduce_scatter:12:1"])
     assert sha_of(killed, failures=1) == expected
     assert any("state_transfer" in device["groups"] for device in killed.devices), killed.devices
-    # NCCL has carried everything: only batches went through pinned memory.
-    assert max(device["pinned_peak_bytes"] for device in killed.devices) < 10_000
+    # NCCL has carried everything: host staging would pin 64 MiB, unlike batches and checkpoints.
+    assert max(device["pinned_peak_bytes"] for device in killed.devices) < 4 << 20
     assert sha_of(train(case, mesh(3, 1), faults=["garbage:all_reduce:4:2"]), failures=1) == expected
 
 

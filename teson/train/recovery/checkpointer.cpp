@@ -78,7 +78,7 @@ Result<void> Checkpointer::start_write(const quorum::EpochRecord& epoch, bool is
   meta.incarnation = epoch.incarnation;
   meta.epoch = static_cast<std::uint64_t>(epoch.epoch);
   loan_.reset();
-  if (!replica_.arrays().on_device() && (is_last || !plan::stages_checkpoints(replica_.config())))
+  if (replica_.arrays().on_device() || is_last || !plan::stages_checkpoints(replica_.config()))
     loan_.emplace();
   TESON_TRY(auto copy, replica_.copy_state(writer.take_memory(), loan_ ? &*loan_ : nullptr));
   return writer.start(std::move(meta), std::move(copy));

@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 
 #include "teson/train/recovery/checkpoint_meta.h"
+#include "teson/train/recovery/device_staging.h"
 #include "teson/train/recovery/stored_ranges.h"
 
 namespace teson::train {
@@ -18,8 +19,9 @@ namespace {
 constexpr const char* array_names[] = {"weights", "adam_m", "adam_v"};
 constexpr const char* missed_section = "missed_updates";
 
+// What a loan does not cover is added to `staged`, for the caller to copy.
 void add_array(const ShardedState& shard, std::size_t array, checkpoint::StateCopy& copy,
-               StateLoan* loan) {
+               StateLoan* loan, std::vector<StagedRange>& staged) {
   static constexpr std::array<float, flat_alignment> zeros{};
   const std::vector<StoredRange> ranges = stored_ranges(shard);
   std::vector<checkpoint::Piece> pieces;
@@ -30,7 +32,7 @@ void add_array(const ShardedState& shard, std::size_t array, checkpoint::StateCo
     pieces.back().bytes += range.elements * sizeof(float);
     elements += range.elements;
   }
-  if (loan != nullptr) {
+  if (loan != nullptr && !shard.arrays().on_device()) {
     std::vector<std::span<const std::byte>> parts;
     for (const StoredRange& range : ranges) {
       const float* const data = range.source ? shard.places_of(*range.source)[array] : zeros.data();
@@ -43,7 +45,7 @@ void add_array(const ShardedState& shard, std::size_t array, checkpoint::StateCo
         copy.add(array_names[array], elements * sizeof(float), pieces).data());
     for (const StoredRange& range : ranges) {
       if (range.source) {
-        shard.arrays().read(shard.places_of(*range.source)[array], {into, range.elements});
+        staged.push_back({{shard.places_of(*range.source)[array], range.elements}, into});
       } else {
         std::fill_n(into, range.elements, 0.0F);
       }
@@ -82,8 +84,16 @@ checkpoint::Meta checkpoint_meta(const Replica& replica) {
 
 checkpoint::StateCopy checkpoint_state(const Replica& replica, checkpoint::StateCopy copy,
                                        StateLoan* loan) {
+  std::vector<StagedRange> staged;
   for (std::size_t array = 0; array < std::size(array_names); ++array)
-    add_array(replica.shard(), array, copy, loan);
+    add_array(replica.shard(), array, copy, loan, staged);
+  Arrays& arrays = replica.shard().arrays();
+  if (loan != nullptr && arrays.on_device()) {
+    copy.fill = stage_from_device(arrays, *loan, staged);
+  } else {
+    for (const auto& [from, to] : staged)
+      arrays.read(from.data(), {to, from.size()});
+  }
   const auto add_once = [&](const char* section, const auto& values) {
     auto bytes = std::as_bytes(std::span(values));
     if (!replica.group().leads()) bytes = {};

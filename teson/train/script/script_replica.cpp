@@ -160,7 +160,7 @@ checkpoint::Meta ScriptReplica::describe_state() const {
 Result<checkpoint::StateCopy> ScriptReplica::copy_state(checkpoint::StateCopy copy,
                                                         StateLoan* loan) const {
   Script::Pieces pieces;
-  if (loan != nullptr && group_.size() > 1) {
+  if (loan != nullptr && group_.size() > 1 && !arrays_.on_device()) {
     TESON_TRY(pieces, in_script([&] { return script_.lend(); }));
   }
   if (loan != nullptr && !pieces.empty()) {

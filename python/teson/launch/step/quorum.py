@@ -654,8 +654,7 @@ class Quorum(Workers):
         packed.write(self._library.teson_script_allocate(packed.size))
 
     def on_lend(self) -> None:
-        # A GPU's state is copied in any case, so training need not wait for the disk.
-        self._lent = [] if self._is_gpu else list(self._packed().pieces())
+        self._lent = list(self._packed().pieces())
         for piece in self._lent:
             self._library.teson_script_lend(piece.data_ptr(), piece.nbytes)
 

@@ -221,6 +221,18 @@ def test_grpo(case):
     assert_one_result(case, in_turn(2), command, history(case), tolerance=None)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("layout", [{"replicas": 2}, {"options": ["--shards=2"]}])
+def test_the_tools_of_grpo_are_called_as_often_as_under_plain_python(case, layout):
+    command, calls = [SCRIPTS / "grpo_tools.py"], case.folder / "calls"
+    plain(case, command)
+    assert len(os.listdir(calls)) == 3 * 4 * 4  # steps, completions and calls
+    shutil.rmtree(calls)
+    sets = [f"cluster.min_replicas={layout.get('replicas', 1)}"]
+    launch(case, "run", command, sets=sets, **layout)
+    assert len(os.listdir(calls)) == 3 * 4 * 4
+
+
 SEEDED_SAMPLING = """
 import torch, transformers
 

@@ -352,6 +352,15 @@ TRL = Dependency(
         "trl.experimental.sdpo.sdpo_trainer:SDPOTrainer": "self._step self._buffered_inputs",
     },
 )
+TOOLS = Dependency(
+    "trl",
+    "1.21",
+    {
+        "trl.trainer.grpo_trainer:GRPOTrainer": "_tool_call_loop self._sync_tool_dicts "
+        "self._async_tool_dicts self.async_loop self.environments"
+    },
+    since="1.21",
+)
 FUSED_HEAD = Dependency(
     "trl", "1.20 to 1.21", {"trl.trainer.utils": "_ChunkedLogProbFunction="}, since="1.20"
 )

@@ -13,6 +13,7 @@ from teson.launch import Unsupported, compat, current
 from teson.launch.step.rounds import RoundKind
 
 from . import MixinBase, vllm
+from .trl_tools import ToolsMixin
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -31,7 +32,8 @@ def mixins_for(cls: type) -> list[type]:
         )
     # Scripts also copy TRL's trainers, so a class is recognized by its methods, not its module.
     if hasattr(cls, "_generate_single_turn"):
-        return [RolloutMixin, MetricsMixin]
+        tools = [ToolsMixin] if hasattr(cls, "_tool_call_loop") else []
+        return [*tools, RolloutMixin, MetricsMixin]
     prepare = inspect.unwrap(cls._prepare_inputs)  # type: ignore[attr-defined]
     is_buffered = "_buffered_inputs" in prepare.__code__.co_names
     return [BufferedMixin, MetricsMixin] if is_buffered else [MetricsMixin]

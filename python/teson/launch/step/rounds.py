@@ -52,7 +52,8 @@ class Version:
     DEALT_BATCHES = 5  # Only the worker that computes a batch loads it.
     DEALT_SUBCLASSES = 6  # That holds for subclasses of DataLoader too.
     WHOLE_FINGERPRINTS = 7  # A witness covers all of the kept state, and its order.
-    LATEST = WHOLE_FINGERPRINTS
+    TOOLS_ONCE = 8  # The calls of GRPO's tools are rounds.
+    LATEST = TOOLS_ONCE
 
 
 class GradientListener(Protocol):

@@ -41,3 +41,15 @@ def test_a_step_adds_no_more_work_than_it_did(case, kind, layout):
     # A model that fits one window is gathered once, and each worker lacks the other's part.
     gathered = sum(each["gathered_bytes"] for each in workers)
     assert gathered == (plain["model_bytes"] if layout == "shards" else 0)
+
+
+@pytest.mark.parametrize(("replicas", "microbatches"), [(1, 1), (1, 4), (2, 1)])
+def test_a_worker_waits_for_its_gpu_no_more_often_than_plain_python(case, replicas, microbatches):
+    """With several replicas, a worker may wait once more."""
+    script = [SCRIPTS / "step_counts.py", "llama"]
+    (plain,) = counts_in(plain_output([*script, str(microbatches)], cwd=case.folder))
+    sets = ["checkpoint.interval=off", "cluster.audit_cost=0", f"cluster.min_replicas={replicas}"]
+    run = launch(case, "run", [*script, replicas * microbatches], sets, replicas=replicas)
+    workers = counts_in("".join(path.read_text() for path in run.folder.glob("logs/*")))
+    assert len(workers) == replicas, run.text()
+    assert max(each["syncs"] for each in workers) <= plain["syncs"] + (replicas > 1), workers

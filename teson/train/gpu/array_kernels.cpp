@@ -112,10 +112,13 @@ template <typename Number, typename... Others>
 void ArrayKernels::reduce(void* kernel, Pieces pieces, std::span<Number> results,
                           Others... others) const {
   const cuda::OnStream asked_once(gpu_.stream());
-  std::vector<KernelPiece> entries;
-  for (const std::span<const float> piece : pieces)
-    entries.push_back({piece.data(), piece.size()});
-  const auto table = gpu_.upload(entries);
+  // A copy from pinned memory does not make the host wait.
+  const auto entries = gpu_.allocate<KernelPiece>(pieces.size(), /*is_pinned=*/true);
+  std::ranges::transform(pieces, entries.get(), [](std::span<const float> piece) {
+    return KernelPiece{piece.data(), piece.size()};
+  });
+  const auto table = gpu_.allocate<KernelPiece>(pieces.size());
+  gpu_.copy(table.get(), entries.get(), pieces.size() * sizeof(KernelPiece));
   const auto found = gpu_.allocate<Number>(pieces.size());
   module_.call(gpu_.stream(), kernel, std::ssize(pieces), block_threads, table.get(), found.get(),
                others...);

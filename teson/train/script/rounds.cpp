@@ -233,7 +233,10 @@ Result<Values> Rounds::step() {
   committed_in_.reset();
   if (!std::exchange(holders_.order().apply_prepared, false)) {
     TESON_TRY_VOID(enter_epoch());
-    TESON_TRY(const Claims digests, replica_.digests(step_.compares_whole()));
+    Claims digests;
+    if (holders_.ranks().size() > 1) {
+      TESON_TRY(digests, replica_.digests(step_.compares_whole()));
+    }
     TESON_TRY_VOID(expect_agreement(holders_, round, digests, replica_.state().step));
     is_new_epoch_ = false;
     TESON_TRY(outcome, step_.commit());

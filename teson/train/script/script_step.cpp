@@ -175,7 +175,7 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
     }
     TESON_TRY(ItemValues values, replica_.compute_wave(wave, item));
     item.gradient = gradients_.open_lane();
-    replica_.buffer().write_totals({}, item.gradient);
+    replica_.buffer().clear_totals(item.gradient);
     const auto overlapped = on_device ? on_device->end() : Result<void>();
     if (distort) replica_.buffer().distort(item.gradient);
     if (std::exchange(needs_sample_, false))

@@ -37,6 +37,10 @@ void GradientBuffer::write_totals(const Totals& totals, float* buffer) const {
   arrays_.write(tail, buffer + shard_elements_);
 }
 
+void GradientBuffer::clear_totals(float* buffer) const {
+  arrays_.clear(buffer + shard_elements_, elements() - shard_elements_);
+}
+
 void GradientBuffer::poison(float* buffer) const {
   const float nan = std::numeric_limits<float>::quiet_NaN();
   if (shard_elements_ > 0) arrays_.write({&nan, 1}, buffer);

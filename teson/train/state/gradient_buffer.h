@@ -32,6 +32,8 @@ class GradientBuffer {
   std::size_t elements() const;
   Totals read_totals(const float* buffer) const;
   void write_totals(const Totals& totals, float* buffer) const;
+  /// Writes zeros, without waiting for a device.
+  void clear_totals(float* buffer) const;
   /// Makes the gradient non-finite, unless the shard is empty.
   void poison(float* buffer) const;
   /// Makes the gradient wrong, as faulty hardware would, unless the shard is empty.

@@ -21,9 +21,11 @@ Result<quorum::Vote> Voter::own_vote(const Epoch& epoch, const Ballot& ballot) {
     std::uint64_t state = 0;
     std::int64_t memory_peak = 0;
   };
-  TESON_TRY(const auto state, profile::in_phase("state digest", [&] {
-              return replica_.digest(follows_checkpoint());
-            }));
+  std::uint64_t state = 0;
+  if (epoch.members.size() > 1) {  // A single replica has nobody to compare its state with.
+    TESON_TRY(state, profile::in_phase("state digest",
+                                       [&] { return replica_.digest(follows_checkpoint()); }));
+  }
   const Shard own{ballot.sum_digest, state, memory_peak(replica_.own_common_bytes())};
   TESON_TRY(const auto shards, replica_.group().all_gather(own));
   quorum::Vote vote;

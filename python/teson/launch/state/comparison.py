@@ -117,9 +117,14 @@ class ComparedState:
 
     def tensor_digests(self, all_tensors: bool) -> Digests:
         """Returns a digest of each object's tensors, or of the eighth that is due in this step."""
+        turn = (
+            slice(None) if all_tensors else slice(self._step % _DIGEST_PARTS, None, _DIGEST_PARTS)
+        )
+        due = {name: tensors[turn] for name, tensors in self._tensors.items()}
+        # Each call of `checksums` waits for the device, and for the other shards.
+        sums = iter(checksums(itertools.chain.from_iterable(due.values())))
         digests = {}
-        for name, tensors in self._tensors.items():
-            due = tensors if all_tensors else tensors[self._step % _DIGEST_PARTS :: _DIGEST_PARTS]
-            shapes = [tuple(each.shape) for each in due]
-            digests[f"the tensors of {name}"] = hash_text(repr((checksums(due), shapes)))
+        for name, tensors in due.items():
+            described = [(next(sums), tuple(each.shape)) for each in tensors]
+            digests[f"the tensors of {name}"] = hash_text(repr(described))
         return digests

@@ -34,6 +34,7 @@ from teson.program import hash_function
 
 Digests = dict[str, int]  # by the name of what was digested
 TensorNames = dict[torch.Tensor, str]  # tensors by identity, with their names for messages
+Numbers = dict[int, Any]  # the values of tensors with one element, by their ids
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 MODEL_PARTS = torch.nn.Module, torch.Tensor
 _KEPT_MAPPINGS = (collections.OrderedDict, collections.Counter, *codec.FROZEN_DICTS)
@@ -302,6 +303,7 @@ class ValueReader:
         self._sizes = sizes
         self._device = device
         self._group = group
+        self.numbers: Numbers = {}  # of the loaded tensors
         # The value was saved with another number of shards, or degree of expert parallelism.
         self.has_other_owners = len(sizes) != (group.size if group else 1)
         self._part = group.rank if group and not self.has_other_owners else 0
@@ -339,7 +341,11 @@ class ValueReader:
         if self.has_other_owners and wanted is not None and (slot.shape or owner is not None):
             owner = wanted
         if self._group is None or owner is None:
-            return _to_device(self._values(slices, like, 0), device)
+            whole = self._values(slices, like, 0)
+            tensor = _to_device(whole, device)
+            if tensor is not whole and whole.numel() == 1:
+                self.numbers[id(tensor)] = whole.item()
+            return tensor
         owners = tuple(each % self._group.size for each in ranks_of(owner))
         count = len(owners)
         rows = (slot.shape or (1,))[0]
@@ -387,22 +393,30 @@ def _to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     return tensor.to(device, non_blocking=is_queued)
 
 
-def from_bytes(data: bytes, device: torch.device) -> Any:
-    """Reverses `ValueWriter.to_bytes`. Tensors that were not on the CPU go to `device`."""
+def from_bytes(data: bytes, device: torch.device, numbers: Numbers | None = None) -> Any:
+    """Reverses `ValueWriter.to_bytes`. Tensors that were not on the CPU go to `device`.
+
+    `numbers` receives the values of such tensors, so that nobody need wait for the device."""
     start = ctypes.cast(ctypes.c_char_p(data), ctypes.c_void_p).value or 0
 
     def read(_: int, offset: int, address: int, size: int) -> None:
         ctypes.memmove(address, start + offset, size)
 
     unpacked = ValueReader(read, [len(data)], device)
-    return unpacked.load(unpacked.skeleton)
+    value = unpacked.load(unpacked.skeleton)
+    if numbers is not None:
+        numbers |= unpacked.numbers
+    return value
 
 
-def all_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
+def all_from_bytes(
+    results: list[bytes], device: torch.device, numbers: Numbers | None = None
+) -> list[Any]:
     """Works like `from_bytes` on each of a round's results, in a fraction of the time.
 
     Most results differ only in their numbers, and so are decoded together. The tensors at one place
     of these results go to the device as one array."""
+    numbers = {} if numbers is None else numbers
     groups = collections.defaultdict(list)
     for index, each in enumerate(results):
         groups[len(each), each[:_LENGTH_BYTES]].append(index)
@@ -410,13 +424,15 @@ def all_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
     for (size, _), indices in groups.items():
         if len(indices) >= _ALIKE_MIN and size <= _ALIKE_BYTES_MAX:
             with contextlib.suppress(codec.NotAlike):
-                values.update(
-                    zip(indices, _alike_from_bytes([results[i] for i in indices], device))
-                )
-    return [values[i] if i in values else from_bytes(x, device) for i, x in enumerate(results)]
+                alike = [results[index] for index in indices]
+                values.update(zip(indices, _alike_from_bytes(alike, device, numbers)))
+    return [
+        values[index] if index in values else from_bytes(each, device, numbers)
+        for index, each in enumerate(results)
+    ]
 
 
-def _alike_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
+def _alike_from_bytes(results: list[bytes], device: torch.device, numbers: Numbers) -> list[Any]:
     start = _LENGTH_BYTES + int.from_bytes(results[0][:_LENGTH_BYTES], "little")
 
     def tensors_of(slot: object) -> list[torch.Tensor]:
@@ -428,10 +444,12 @@ def _alike_from_bytes(results: list[bytes], device: torch.device) -> list[Any]:
             raise codec.NotAlike
         data = bytearray().join([each[begin:end] for each in results])
         array = torch.frombuffer(data, dtype=slot.dtype).view(len(results), *slot.shape)
-        if slot.on_device:
-            array = _to_device(array, device)
         unbind_copy: Any = torch.unbind_copy  # Its type stub has the wrong result.
-        return list(unbind_copy(array))  # Views would share memory and a version counter.
+        # Views would share memory and a version counter.
+        tensors = list(unbind_copy(_to_device(array, device) if slot.on_device else array))
+        if slot.on_device and array.numel() == len(results):
+            numbers.update(zip(map(id, tensors), array.flatten().tolist()))
+        return tensors
 
     return codec.Columns([each[_LENGTH_BYTES:start] for each in results], tensors_of).decode()
 

@@ -67,6 +67,7 @@ class StepRunner:
         self._mode = Mode.SCRIPT
         self._is_checked = False  # whether the registry was checked since its last addition
         self.is_in_item = False  # No other worker runs this code.
+        self.losses: list[float] = []  # of the latest step, as TrainingStep.losses
         # This function ends a guarded block's isolation, so that the waiting workers run the block
         # too.
         self.share_guarded_block: Callable[[], None] = lambda: None
@@ -205,6 +206,7 @@ class StepRunner:
         if is_computed:
             self.workers.settle(round_, amended or results, step.gradient_digest)
         values = step.finish(results)
+        self.losses = step.losses
         if overlap:
             self._may_overlap = step.gradients.may_overlap
         return values

@@ -30,13 +30,13 @@ from teson.launch.splitting import group as split_group
 from teson.launch.state.isolation import Changes, ItemIsolation, written_in
 from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import (
+    Numbers,
     ValueWriter,
     all_from_bytes,
     as_data,
     change_marker,
     digest,
     is_data,
-    on_host,
 )
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
@@ -104,6 +104,7 @@ class TrainingStep:
         models = list(registry.of_type(torch.nn.Module).values())
         self._experts = ExpertRouting(models if self._index.has_experts else [], workers)
         self.gradient_digest: int | None = None  # of the latest sum
+        self.losses: list[float] = []  # of the items, or NaN; empty while fast-forwarding
         self._values: list[Any] = []
         self._changes: list[Changes] = []
         self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
@@ -240,7 +241,7 @@ class TrainingStep:
                 if self._is_explained:
                     is_whole = self._workers.split_degree == 1
                     trainable = self._registry.trainable() if is_whole else None
-                    findings.of_item(item.number, len(self._items), _loss([value]), trainable)
+                    findings.of_item(item.number, len(self._items), _loss(value, {}), trainable)
         self._earlier.end_microbatch(item, changes, unused)
         if self.gradients.changed_late:
             changes[_LATE] = self.gradients.changed_late
@@ -260,8 +261,10 @@ class TrainingStep:
         # The results are many objects, which `finish` frees. Collections in between would take
         # them for long-lived, and so cause a full collection every few steps.
         self._collect_as_usual = collect_garbage_rarely()
-        decoded = all_from_bytes(results, self._workers.device)
+        numbers: Numbers = {}
+        decoded = all_from_bytes(results, self._workers.device, numbers)
         self._values, self._changes, unused, routed, rows = map(list, zip(*decoded))
+        self.losses = [_loss(value, numbers) for value in self._values]
         if any("failure" in each for each in self._changes):  # `finish` raises that exception.
             self._collect_as_usual()
             return StepMetrics(loss=math.nan, learning_rate=math.nan, is_empty=True)
@@ -288,7 +291,7 @@ class TrainingStep:
         optimizers = list(self._registry.of_type(torch.optim.Optimizer).values())
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
         return StepMetrics(
-            _loss(self._values),
+            sum(self.losses),
             math.nan if rate is None else float(rate),
             math.sqrt(math.fsum(squares)),
             sum(map(tokens_in, self._items)),
@@ -379,9 +382,11 @@ def _watch(item: object) -> Callable[[], bool]:
     return lambda: change_marker(item, held) == before
 
 
-def _loss(values: list[Any]) -> float:
-    losses = [value.get("loss", "") if isinstance(value, dict) else value for value in values]
+def _loss(value: Any, numbers: Numbers) -> float:
+    loss = value.get("loss", "") if isinstance(value, dict) else value
+    if isinstance(loss, torch.Tensor) and loss.is_cuda and loss.numel() == 1:
+        loss = numbers.get(id(loss), loss)
     try:
-        return sum(float(each) for each in on_host(losses))
+        return float(loss)
     except (TypeError, ValueError, RuntimeError):
         return math.nan

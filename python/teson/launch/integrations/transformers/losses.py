@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from teson.launch.compat import Original
-from teson.launch.state.values import map_leaves, on_host
+from teson.launch.state.values import map_leaves
 
 
 class _MirroredLoss(torch.Tensor):
@@ -31,26 +31,14 @@ class _MirroredLoss(torch.Tensor):
         return func(*map_leaves(unwrap, args), **map_leaves(unwrap, kwargs or {}))
 
 
-def mirrored(losses: list[Any]) -> list[Any]:
-    """Returns what `training_step` hands to Trainer's loop in the place of `losses`."""
-    if not all(type(each) is torch.Tensor and each.is_cuda for each in losses):
-        return losses
-    wrapped = [each.as_subclass(_MirroredLoss) for each in losses]
-    for each, original, mirror in zip(wrapped, losses, on_host(losses)):
-        each.original = original
-        each.mirror = mirror
-    return wrapped
-
-
 class Losses:
     """The losses of a step's microbatches that the Trainer's loop has yet to ask for."""
 
-    def __init__(self, losses: Sequence[Any] = (), may_skip: bool = False) -> None:
-        """If the loop `may_skip` most losses, they are mirrored only once it asks for a second."""
+    def __init__(self, losses: Sequence[Any] = (), numbers: Sequence[float] = ()) -> None:
+        """`numbers` has the value of each loss, or is empty."""
         self._losses = list(losses)
+        self._numbers = numbers
         self._next = 0
-        self._mirrored = 0  # the number of first losses that are mirrored or skipped
-        self._may_skip = may_skip
 
     def __len__(self) -> int:
         return len(self._losses) - self._next
@@ -62,10 +50,13 @@ class Losses:
         self._next += count
 
     def pop(self) -> Any:
-        """Returns the next loss."""
+        """Returns what `training_step` hands to the Trainer's loop for the next loss."""
         index = self._next
-        if index >= self._mirrored:
-            self._mirrored = 1 if self._may_skip and not index else len(self._losses)
-            self._losses[index : self._mirrored] = mirrored(self._losses[index : self._mirrored])
         self._next += 1
-        return self._losses[index]
+        loss = self._losses[index]
+        if not (self._numbers and type(loss) is torch.Tensor and loss.is_cuda and not loss.ndim):
+            return loss
+        mirrored = loss.as_subclass(_MirroredLoss)
+        mirrored.original = loss
+        mirrored.mirror = torch.tensor(self._numbers[index], dtype=torch.float64, device="cpu")
+        return mirrored

@@ -216,7 +216,7 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
                 return loss
 
             losses = self._teson_divide(RoundKind.accumulate, compute, batches)
-            run.losses = Losses(losses, may_skip=type(inputs) is DeferredBatch)
+            run.losses = Losses(losses, runner.losses)
             run.note_model_size()
             gradient_state._set_sync_gradients(syncs)
         self._teson_check_accumulation()

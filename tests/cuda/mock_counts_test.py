@@ -11,8 +11,8 @@ pytestmark = pytest.mark.soak
 NAMES = "launches", "syncs", "to_host", "to_host_bytes", "to_device"
 # What a worker may add to plain Python's step of one microbatch. Lower a count when it falls.
 EXTRA_MAX = {
-    ("llama", "replicas"): (50, 5, 7, 334, 5),
-    ("llama", "shards"): (44, 6, 8, 274, 6),
+    ("llama", "replicas"): (47, 0, 2, 318, 4),
+    ("llama", "shards"): (34, 0, 2, 170, 5),
     ("experts", "replicas"): (211, 9, 11, 838, 13),
     ("experts", "shards"): (195, 22, 16, 762, 19),
     ("norms", "replicas"): (128, 11, 13, 1587, 8),

@@ -15,6 +15,7 @@ from interpreter import PACKAGE, needs
 from launching import WAITING, launch, plain
 
 from teson.common.journal.connections import Connection
+from teson.launch.integrations.sqlite import _Connection
 
 pytestmark = pytest.mark.forks("torch")
 
@@ -305,3 +306,14 @@ def test_only_a_whole_transaction_can_be_rolled_back(tmp_path, roll_back):
         database.execute("insert into rows values (2)")
         roll_back(database)
         assert database.execute("select * from rows").fetchall() == [(1,)]
+
+
+def test_a_connection_closes_although_its_transaction_is_partly_committed(tmp_path):
+    database = _Connection(tmp_path / "rows.db")
+    database.execute("create table rows (step)")
+    database.execute("insert into rows values (1)")
+    database.flush(commits=True)
+    database.execute("insert into rows values (2)")
+    database.close()
+    with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as other:
+        assert other.execute("select * from rows").fetchall() == [(1,)]

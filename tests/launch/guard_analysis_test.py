@@ -9,6 +9,8 @@ import types
 import pytest
 from interpreter import PACKAGE
 
+from teson.common.own_code import is_user_file
+
 pytestmark = [pytest.mark.slow, pytest.mark.one_process]
 
 IMPORTS = """
@@ -149,10 +151,9 @@ def test_every_guard_of_a_library_is_read(launch_module, library, capsys):
     assert places and "teson:" not in capsys.readouterr().err
 
 
-def test_libraries_outside_site_packages_are_not_the_users_code(
-    launch_module, tmp_path, monkeypatch
-):
+def test_libraries_outside_site_packages_are_not_the_users_code(tmp_path, monkeypatch):
     files = {
+        "my-packages/train.py": True,
         "target/tool/core.py": False,  # by `pip install --target`
         "target/train.py": True,
         "checkout/trl/__init__.py": False,  # on PYTHONPATH
@@ -166,5 +167,4 @@ def test_libraries_outside_site_packages_are_not_the_users_code(
     for folder in ("target", "checkout"):
         monkeypatch.syspath_prepend(tmp_path / folder)
     monkeypatch.delitem(sys.modules, "trl", raising=False)
-    is_user_file = launch_module("runtime.call_site").is_user_file
     assert {name: is_user_file(str(tmp_path / name)) for name in files} == files

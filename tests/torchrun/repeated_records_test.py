@@ -67,8 +67,9 @@ def words_in(case, name):
     ],
 )
 def test_each_step_is_recorded_once(case, options, kills):
-    (case.folder / "a.py").write_text(SCRIPT)
-    text = expect(start(case, *options, "a.py", *kills), 0).text()
+    (script := case.folder / "my-packages/a.py").parent.mkdir()  # It is no installed library.
+    script.write_text(SCRIPT)
+    text = expect(start(case, *options, script, *kills), 0).text()
     assert words_in(case, "written.csv") == ["step", *STEPS], text
     appended = sorted(words_in(case, "appended.csv"), key=int)
     assert appended == [step for step in STEPS for _ in range(2 if options else 1)], text

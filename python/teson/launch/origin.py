@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from teson.common.file_events import Change, FileEvent
+from teson.common.own_code import is_scripts_call
 from teson.launch import Refusal
 from teson.notices import accepts_changes
 
 from .files.unshared import UnsharedPaths
 from .runtime import process
-from .runtime.call_site import is_scripts_call
 
 
 def ancestors(run_dir: str) -> Iterator[Path]:

@@ -18,9 +18,9 @@ from contextlib import suppress
 from types import ModuleType
 
 from teson.common.cgroups import sum_in
+from teson.common.own_code import is_user_file
 
 from .preflight import entry_point
-from .runtime.call_site import is_user_file
 
 _LINK = 3  # This descriptor matches ChildProcess::child_socket_fd in C++.
 _ORDER_BYTES_MAX = 1 << 20

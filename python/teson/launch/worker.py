@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 from teson.common import file_events
 from teson.common.journal import commands
+from teson.common.own_code import is_scripts_call
 from teson.common.script_copy import current_script
 
 from . import NEVER_JOINED, Refusal, compat, origin, standby
@@ -30,7 +31,6 @@ from .main_process import rank_variables
 from .main_process.common_lines import CommonLines
 from .preflight import package_of
 from .runtime import notes, process
-from .runtime.call_site import is_scripts_call
 from .runtime.gpu_choice import no_gpu_yet, show_one_gpu
 from .runtime.journals import blocks, first_blocks, lost_writes, recording, rollback
 from .runtime.settings import watch_job_files

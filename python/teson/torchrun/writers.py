@@ -11,7 +11,6 @@ import errno
 import functools
 import os
 import shutil
-import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -20,6 +19,7 @@ from typing import Any
 
 from teson.common.dependency import Original
 from teson.common.file_events import Change, FileEvent, announce, muted
+from teson.common.own_code import is_scripts_call
 from teson.torchrun import messages, patches, sampling
 from teson.torchrun.passes import observer
 from teson.torchrun.saves import Content, Saves
@@ -261,8 +261,7 @@ def _watch_databases(saves: Saves, _: object) -> None:
     @patches.SQLITE.wrap("sqlite3:connect")
     def connect(plain: Original, database: Any, *args: Any, **keywords: Any) -> Any:
         # A library's database, such as a tracker's, may serve other jobs too.
-        is_scripts = "-packages" not in sys._getframe(2).f_code.co_filename
-        if is_scripts and connections.path_of(database, args, keywords):
+        if is_scripts_call() and connections.path_of(database, args, keywords):
             keywords["factory"] = connections.Connection
         return plain(database, *args, **keywords)
 

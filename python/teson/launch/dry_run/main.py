@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from teson.common.imports import AfterImport
+from teson.common.own_code import is_user_file
 from teson.launch import command, current
 from teson.launch.compat import ARGUMENTS, DRY_TRAINER, FAKE_TENSORS, Original
 from teson.launch.files import programs, read_only
@@ -23,7 +24,6 @@ from teson.launch.integrations.imports import adapt_writers, adapter
 from teson.launch.integrations.torch import adapt_saving
 from teson.launch.integrations.transformers import sharding_settings
 from teson.launch.integrations.transformers.mixed_precision import bf16_activations
-from teson.launch.runtime.call_site import is_user_file
 
 from . import fake_gpu
 from .peak import Microbatch

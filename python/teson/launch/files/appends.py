@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 
 from teson.common.file_events import Change, FileEvent
-from teson.launch.runtime.call_site import is_scripts_call
+from teson.common.own_code import is_scripts_call
 
 
 class Appends:

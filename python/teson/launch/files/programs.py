@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from teson.common.file_events import muted
+from teson.common.own_code import is_scripts_call
 from teson.launch.compat import PYTHON, Original
-from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.launch.runtime.call_site import script_location
 from teson.launch.runtime.journals import rollback
 from teson.notices import NotChecked, Notice
 

@@ -16,8 +16,8 @@ import numpy
 import torch
 
 from teson.common.encoding import codec, names
+from teson.common.own_code import is_user_file
 from teson.launch import ProcessRole, StateDict
-from teson.launch.runtime.call_site import is_user_file
 from teson.launch.state.values import memory_of
 from teson.launch.state.variables import ATOMS, is_user_class, module_variable
 from teson.launch.tensor.sharded_tensor import ShardedTensor

@@ -7,11 +7,12 @@ import sys
 from functools import partial
 from typing import Any
 
+from teson.common.own_code import is_user_file
 from teson.launch import Unsupported
 from teson.launch.compat import COLLECTIVES, DISTRIBUTED, Dependency, Original
 from teson.launch.main_process import files, turns
 from teson.launch.main_process.guards import IsMain, Rank, RankText, StoredFlag, plain
-from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
+from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
 
 from . import trackers
 

@@ -5,17 +5,16 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partialmethod
 from typing import Any
 
 from teson.common.file_events import Change, FileEvent, announce
 from teson.common.journal import connections
+from teson.common.own_code import is_scripts_call
 from teson.launch.compat import SQLITE, Original
 from teson.launch.files import private_copies
 from teson.launch.files.one_writer import writer
 from teson.launch.files.repeats import is_spared
-from teson.launch.runtime.call_site import is_scripts_call
 
 
 class _Cursor(connections.Cursor):
@@ -90,8 +89,8 @@ class _Connection(connections.Connection):
             self._definitions[-1](each)
 
     def close(self) -> None:
-        with suppress(sqlite3.Error):
-            self.rollback()
+        if self._private:
+            self._private.rollback()
         self._drop_private()
         super().close()
 

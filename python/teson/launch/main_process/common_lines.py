@@ -20,11 +20,11 @@ from functools import partial
 from typing import IO, Any
 
 from teson.common.file_events import muted
+from teson.common.own_code import is_scripts_call
 from teson.launch.compat import PYTHON, Original
 from teson.launch.files import appends
 from teson.launch.files.unshared import UnsharedPaths
 from teson.launch.runtime import notes, process
-from teson.launch.runtime.call_site import is_scripts_call
 
 from . import turns
 

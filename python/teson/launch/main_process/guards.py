@@ -19,9 +19,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from teson.common.own_code import is_user_file
 from teson.launch import ProcessRole
 from teson.launch.runtime import notes, process
-from teson.launch.runtime.call_site import caller, is_adapted, is_user_file, location, source_line
+from teson.launch.runtime.call_site import caller, is_adapted, location, source_line
 
 from . import files, turns
 from .blocks import GuardedBlock, Kind, find_block

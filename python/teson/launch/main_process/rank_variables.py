@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from types import CodeType
 from typing import TYPE_CHECKING
 
+from teson.common.own_code import is_user_file
 from teson.launch.compat import PYTHON, Original
-from teson.launch.runtime.call_site import is_user_file
 
 from .files import expect_unguarded_writes
 from .guards import Rank, RankText

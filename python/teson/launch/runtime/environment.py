@@ -8,9 +8,8 @@ from __future__ import annotations
 import functools
 import os
 
+from teson.common.own_code import is_scripts_call
 from teson.launch.compat import PYTHON, Original
-
-from .call_site import is_scripts_call
 
 Variables = dict[str, str | None]  # A removed variable has None.
 _names: set[str] = set()

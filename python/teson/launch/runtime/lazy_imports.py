@@ -13,7 +13,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
 
-from .call_site import is_user_file
+from teson.common.own_code import is_user_file
 
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # Python 3.15 has added it.
 

@@ -20,9 +20,10 @@ from typing import Any
 import numpy
 import torch
 
+from teson.common.own_code import is_user_file
 from teson.launch import NamedObjects
 from teson.launch.runtime.analysis import warn_of_error
-from teson.launch.runtime.call_site import caller, is_adapted, is_user_file
+from teson.launch.runtime.call_site import caller, is_adapted
 
 from .holders import (
     LONG,

@@ -28,8 +28,8 @@ import torch
 from torch.nn import Module
 
 from teson.common.encoding.codec import FROZEN_DICTS
+from teson.common.own_code import is_user_file
 from teson.launch import compat
-from teson.launch.runtime.call_site import is_user_file
 from teson.launch.tensor.sharded_tensor import ShardedTensor
 
 from .registry import GENERATORS, load_state, state_of

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from teson.common.encoding.codec import FROZEN_DICTS
-from teson.launch.runtime.call_site import is_user_file
+from teson.common.own_code import is_user_file
 
 ATOMS = (type(None), bool, int, float, str, bytes)
 _ELEMENTS_MAX = 16  # `walk` visits this many elements of a list, and four times as many of a dict.

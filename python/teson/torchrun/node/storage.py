@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 from teson.common.kept_files import KeptFiles
+from teson.common.replacing import replacing
 from teson.torchrun import messages
 from teson.torchrun.channel import Channel
 from teson.torchrun.checkpoints import resume_arguments
@@ -17,10 +18,8 @@ _PATIENCE_SECONDS = 5
 
 
 def write_record(record: messages.Recorded) -> None:
-    unfinished = Path(f"{record.path}.new")
-    unfinished.parent.mkdir(exist_ok=True)
-    unfinished.write_text(record.text)
-    unfinished.replace(record.path)
+    with replacing(Path(record.path)) as file:
+        file.write(record.text.encode())
 
 
 class Storage:

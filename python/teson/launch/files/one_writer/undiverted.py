@@ -19,8 +19,8 @@ from pathlib import Path
 from teson.common.file_events import Change, FileEvent, muted
 from teson.common.journal import databases
 from teson.common.kept_files import files_in
+from teson.common.own_code import is_scripts_call
 from teson.launch.runtime import notes
-from teson.launch.runtime.call_site import is_scripts_call
 from teson.notices import NotChecked, Notice
 
 from ..unshared import UnsharedPaths

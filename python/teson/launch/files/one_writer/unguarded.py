@@ -12,7 +12,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.common.own_code import is_scripts_call
+from teson.launch.runtime.call_site import script_location
 from teson.notices import NotChecked, Notice
 
 _MARKS_MAX = 64  # between two rounds

@@ -23,9 +23,10 @@ from teson.common.file_events import is_muted, muted
 from teson.common.journal import open_files
 from teson.common.journal.databases import copy_database
 from teson.common.journal.journal import Journal, release_links
+from teson.common.own_code import is_scripts_call
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
-from teson.launch.runtime.call_site import is_scripts_call, script_location
+from teson.launch.runtime.call_site import script_location
 from teson.launch.runtime.journals import lost_writes
 from teson.launch.runtime.journals.recording import new_aside, root_of
 from teson.launch.runtime.journals.unfinished import (

@@ -14,10 +14,10 @@ from teson.common.file_events import Change, FileEvent
 from teson.common.journal import journal, open_files
 from teson.common.journal.databases import stamp_of
 from teson.common.kept_files import KeptFiles
+from teson.common.own_code import is_scripts_call
 from teson.launch import Refusal
 from teson.launch.compat import Original
 from teson.launch.runtime import process
-from teson.launch.runtime.call_site import is_scripts_call
 from teson.notices import accepts_changes
 
 STAGING = ".teson-partial"  # the folder in which an export is written before it is renamed

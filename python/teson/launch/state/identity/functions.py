@@ -9,7 +9,8 @@ import traceback
 from collections.abc import Iterable
 from types import CodeType, FunctionType
 
-from teson.launch.runtime.call_site import caller, is_user_file
+from teson.common.own_code import is_user_file
+from teson.launch.runtime.call_site import caller
 
 from ..values import digest
 

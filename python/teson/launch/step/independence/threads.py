@@ -7,7 +7,7 @@ import functools
 from collections.abc import Hashable
 from types import CodeType, FunctionType
 
-from teson.launch.runtime.call_site import is_user_file
+from teson.common.own_code import is_user_file
 from teson.launch.state.census import Census, frames_of_threads
 from teson.launch.state.holders import Cursor, Holder
 

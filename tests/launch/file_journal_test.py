@@ -77,13 +77,49 @@ PREDICTIONS = """
 for step in job.steps(range(3)):
     train()
 is_late = job.once(os.getpid) != os.getpid()
-while is_late and not os.path.exists("written"):
+while is_late and not os.path.exists("begun"):
     time.sleep(0.1)
 with open("predictions.jsonl", "w") as file:
     for row in range(10_000):
         print(row, file=file)
-        die_if(is_late and row == 3000)
-is_late or os.mknod("written")
+        if not is_late and row == 3000 and not os.path.exists("begun"):
+            os.mknod("begun")
+            while not os.path.exists("joined"):
+                time.sleep(0.1)
+            die_if(True)
+        if is_late and not os.path.exists("joined"):
+            os.mknod("joined")
+"""
+# Each file's length depends on its writer, and the workers take turns within each write.
+OVERWRITES = """
+pid = os.getpid()
+name = "rows.txt" if rank == 0 else None
+class Slow:
+    def __reduce__(self):
+        time.sleep(0.1)
+        return str, (f"{pid} " * (pid % 97 + 9000),)
+def is_whole(text):
+    return text.split() == text.split()[:1] * (int(text.split()[0]) % 97 + 9000)
+for step in job.steps(range(4)):
+    train()
+    time.sleep(0.05 * (step % 2) * (pid % 4))
+    with open(name, "w") as file:
+        for row in range(pid % 97 + 9000):
+            print(pid, file=file)
+            time.sleep(0.02 * (row % 2000 == 0))
+    assert is_whole(open(name).read())
+    for target in ("best.pt", "last.pt"):
+        torch.save([target, Slow()], "saving.tmp")
+        os.replace("saving.tmp", target)
+        assert torch.load(target, weights_only=False)[0] == target
+    torch.save([model.state_dict(), Slow()], "model.pt")
+    assert is_whole(torch.load("model.pt", weights_only=False)[1])
+    torch.save(step, f"own-{pid}.pt")
+    assert torch.load(f"own-{pid}.pt") == step
+with open("table.csv", "w") as file:
+    print("header", file=file)
+with open("table.csv", "a") as file:
+    print("row", file=file)
 """
 EXPORTS = """
 import pyarrow.csv, pyarrow.feather
@@ -152,6 +188,23 @@ def test_a_death_in_any_write_without_a_guard_fails_the_run(case):
     (case.folder / "a.py").write_text(LOOP + PREDICTIONS)
     run = launch(case, "run", ["a.py", "die"], status=1, replicas=2, sets=WAITING)
     assert "['predictions.jsonl'], which may be damaged" in run.text(), run.text()
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        pytest.param(dict(replicas=2, sets=WAITING), marks=pytest.mark.slow),
+        pytest.param(
+            dict(replicas=2, sets=WAITING, options=["--shards=2"]), marks=pytest.mark.soak
+        ),
+    ],
+)
+def test_a_file_that_all_workers_write_has_one_writer(case, layout):
+    (case.folder / "a.py").write_text(LOOP + OVERWRITES)
+    run = launch(case, "run", ["a.py"], **layout)
+    assert not run.summary()["failures"] and "damaged" not in run.text(), run.text()
+    assert (case.folder / "table.csv").read_text() == "header\nrow\n"
+    assert not (case.folder / "saving.tmp").exists()
 
 
 @pytest.mark.soak

@@ -130,7 +130,8 @@ for step in job.steps(range(1, 8)):
         database.commit()
         database.close()
 """
-# The save has no guard. The worker that does not lead dies in it, after or before the leader's.
+# The save has no guard. The worker that does not lead would die in it, and comes after or before
+# the leader.
 UNGUARDED = """
 for step in job.steps(range(4)):
     train()
@@ -266,13 +267,10 @@ def test_a_transaction_that_runs_again_adds_its_rows_once(case, replicas):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("when", ["after", "before"])
-def test_a_death_in_a_save_without_a_guard_never_leaves_a_damaged_file_with_status_0(case, when):
+def test_another_worker_repeats_a_save_without_a_guard_whose_writer_has_died(case, when):
     (case.folder / "a.py").write_text(LOOP + UNGUARDED)
-    command, status = ["a.py", when], int(when == "after")
-    run = launch(case, "run", command, status=status, replicas=2, sets=WAITING)
-    assert ("['last.pt'], which may be damaged" in run.text()) == bool(status), run.text()
-    if status:
-        launch(case, "run", command, replicas=2)
+    run = launch(case, "run", ["a.py", when], replicas=2, sets=WAITING)
+    assert (case.folder / "died").exists() == (when == "before"), run.text()
     assert zipfile.ZipFile(case.folder / "last.pt").testzip() is None
 
 

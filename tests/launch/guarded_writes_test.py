@@ -9,6 +9,8 @@ import sweeps
 from interpreter import needs
 from launching import SCRIPTS, launch
 
+from teson.launch.files.one_writer.written_files import WrittenFiles
+
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
 SCRIPT = SCRIPTS / "guarded_writes.py"
@@ -91,31 +93,36 @@ def test_guarded_writes_with_kills(case, seed):
     run_and_check(case, 3, deaths, [kill])
 
 
-def test_writes_that_reach_the_real_files_on_every_worker_are_named(case):
+def test_native_writes_of_several_workers_stop_the_run_and_those_of_others_do_not(case):
+    if not WrittenFiles().tells_writers:
+        pytest.skip("fanotify is not allowed here")
     needs("pyarrow")
     (case.folder / "a.py").write_text("""import ctypes, os, pyarrow.parquet, torch, teson
 rank, libc, pq = int(os.environ.get("RANK", 0)), ctypes.CDLL(None), pyarrow.parquet
 job, weight = teson.join(), torch.ones((), requires_grad=True)
 job.keep(weight=weight)
-name = "last.pt" if rank == 0 else None
 os.makedirs("out", exist_ok=True)
-for step in job.steps(range(2)):
-    job.accumulate(lambda x: (weight * x).backward(), [1, 2])
-    torch.save(step, f"out/own-{os.getpid()}.pt")
+log = open("out/log.txt", "w")
+def add_line(name):
+    libc.write(descriptor := libc.open(name.encode(), os.O_WRONLY | os.O_CREAT, 0o644), b"x", 1)
+    libc.close(descriptor)
+for step in job.steps(range(4)):
+    job.accumulate(lambda x: (weight * x).backward(), [1, 2, 3])
     leader = job.once(os.getpid)
     if rank == 0:
         pq.write_table(pyarrow.table({"pid": [os.getpid()]}), "out/table.parquet")
-        libc.close(libc.creat(b"out/native.txt", 0o644))
-        print(last := step)
-if name:
-    torch.save(last, name)
-job.once(int)
-assert pq.read_table("out/table.parquet")["pid"].to_pylist() == [leader]
+        add_line(f"out/own-{os.getpid()}.txt")
+        os.system("echo text >>out/by_program.txt")
+        print(last := step, file=log)
+        if step == 2:
+            add_line("out/native.txt")
+    job.once(int)
+    assert pq.read_table("out/table.parquet")["pid"].to_pylist() == [leader]
+print(last)
 """)
-    text = launch(case, "run", ["a.py"], replicas=2, sets=["cluster.min_replicas=2"]).text()
-    assert "last.pt' at a.py:16, so that file may be damaged. The guard at a.py:5 is" in text, text
-    assert "out/native.txt' during a guarded block that all workers run" in text, text
-    assert text.count("may be damaged") == 2, text
+    run = launch(case, "run", ["a.py"], replicas=3, sets=["cluster.min_replicas=3"], status=1)
+    assert set(re.findall(r"written '.*/(.*?)'", run.text())) == {"native.txt"}, run.text()
+    assert "Write it in job.once()" in run.summary()["reason"]
 
 
 def test_native_writes_before_training_are_named_if_all_workers_make_them(case):

@@ -278,7 +278,8 @@ def test_a_file_that_is_saved_in_an_exceptions_handler_is_not_taken_back(workers
     assert Path("emergency.txt").read_text() == "complete"
 
 
-def test_only_the_files_of_native_code_are_named(workers):
+def test_only_the_files_of_native_code_are_named(workers, monkeypatch):
+    monkeypatch.setattr("teson.launch.files.landlock.version", lambda: 0)
     main, _ = workers
     with main.leading():
         for block in BLOCKS[:4]:

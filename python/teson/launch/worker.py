@@ -70,7 +70,7 @@ def _end_job() -> None:
 def _check_saves(workers: Any) -> None:
     if damaged := lost_writes.damaged():
         workers.stop_unless_accepted(
-            f"the training has ended, but a worker has died while all workers wrote {damaged}, "
+            f"the training has ended, but a worker has died while it wrote {damaged}, "
             "which may be damaged. Repeat the command to write it again from the last checkpoint, "
             "and put the write under `if rank == 0:` or into job.once()"
         )
@@ -120,7 +120,7 @@ def _stand_by(worker: process.Process) -> None:
 def _record_changes(worker: process.Process) -> None:
     """Sets the journals up. They listen before the writer, which releases their hard links."""
     run_dir = os.path.realpath(worker.settings["run_dir"])
-    own = writer.current = writer.Writer(run_dir, worker.warn, worker.count)
+    own = writer.current = writer.Writer(run_dir, worker.warn, worker.count, worker.shards > 1)
     own.on_lost_write = lost_writes.add
     select = functools.partial(recording.repeated_part, is_unshared=own.is_unshared)
     rollback.current = rollback.Rollback(run_dir, worker.settings["checkpoint.dir"], select)
@@ -132,8 +132,11 @@ def _record_changes(worker: process.Process) -> None:
     file_events.listen(functools.partial(first_blocks.note, is_ours), wants_details=True)
     own.listen()
     commands.announce_programs(is_scripts_call)
-    _for_life.enter_context(intercepting(recording.open_followed))
-    _for_life.enter_context(intercepting(own.open_file))
+    renames = dict.fromkeys(("rename", "replace") if worker.has_peers else (), own.unguarded.rename)
+    _for_life.enter_context(intercepting(own.open_file, None, **renames))
+    # A replicated actor diverts its logs itself (serving/appends.py).
+    if worker.has_peers and not worker.serves_calls:
+        own.on_append = CommonLines(run_dir).watch
 
 
 def _protect_files(worker: process.Process) -> None:
@@ -147,8 +150,6 @@ def _protect_files(worker: process.Process) -> None:
         file_events.listen(origin.AncestorsFiles(run_dir).note)
     # Each protection outlasts those after it.
     _record_changes(worker)
-    if worker.has_peers:
-        CommonLines(run_dir)
     if process.CHECKED_EPOCH_STEPS:
         read_only.CheckedFiles(run_dir)
     results.current = results.Results(run_dir, not worker.is_first_try)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable
 from typing import Any
@@ -27,10 +26,16 @@ def write_natively(path: FilePath, write: Callable[[Any], None], size: Callable[
         if copy := private_copies.make(path):
             write(copy)
         return
-    with writer.current.writing(path) if writer.current else contextlib.nullcontext():
-        if isinstance(path, (str, os.PathLike)):
-            announce(FileEvent(Change.WRITE, os.path.realpath(path)))
-        write(path)
+
+    def write_announced(file: Any) -> None:
+        if isinstance(file, (str, os.PathLike)):
+            announce(FileEvent(Change.WRITE, os.path.realpath(file)))
+        write(file)
+
+    if writer.current:
+        writer.current.write_natively(path, write_announced)
+    else:
+        write_announced(path)
 
 
 def path_to_read(path: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import socket
 import stat
 import tempfile
 from contextlib import suppress
@@ -60,6 +61,13 @@ class UnsharedPaths:
                 return True
         folders = self._folders()
         return any(each in folders or each in self._temporary for each in lineage(path))
+
+    def host_of(self, path: str) -> str:
+        """Names this host, unless the file is on the run folder's file system, and so as shared."""
+        with suppress(OSError):
+            if os.stat(os.path.dirname(path)).st_dev == os.stat(self._run_dir).st_dev:
+                return ""
+        return socket.gethostname()
 
     def has_general_temporary_folder(self) -> bool:
         """Whether TMPDIR holds neither the working folder nor the run, and so no outputs."""

@@ -20,8 +20,6 @@ from functools import partial
 from typing import IO, Any
 
 from teson.common.file_events import muted
-from teson.common.own_code import is_scripts_call
-from teson.launch.compat import PYTHON, Original
 from teson.launch.files import appends
 from teson.launch.files.unshared import UnsharedPaths
 from teson.launch.runtime import notes, process
@@ -41,22 +39,17 @@ class CommonLines:
         self._written = Counter[str]()  # bytes since the last round, by path
         self._held: dict[str, IO[bytes]] = {}
         self._own: set[str] = set()  # the logs that no leader writes, such as another host's
-        for name in ("builtins:open", "io:open"):
-            PYTHON.wrap(name)(self._open)
+        self._note = "", -1  # a log's path, and the descriptor of its note
         process.worker().round_listeners.append(self._end_round)
 
-    def _open(self, original: Original, /, *arguments: object, **keywords: object) -> object:
-        stream = original(*arguments, **keywords)
-        is_log = type(stream) is io.TextIOWrapper and "a" in stream.mode and stream.seekable()
-        if is_log and not isinstance(stream.name, int) and is_scripts_call():
+    def watch(self, stream: IO[Any]) -> None:
+        if type(stream) is io.TextIOWrapper and stream.seekable() and type(stream.name) is not int:
             path = os.path.realpath(os.fsdecode(stream.name))
             if path not in self._unshared:
                 appends.current.forget(path)
                 stream.reconfigure(write_through=True)
-                vars(stream.buffer)["write"] = partial(
-                    self._write, weakref.ref(stream.buffer), path
-                )
-        return stream
+                buffer = weakref.ref(stream.buffer)
+                vars(stream.buffer)["write"] = partial(self._write, buffer, path)
 
     def _write(self, reference: Callable[[], Any], path: str, data: bytes) -> object:
         buffer = reference()
@@ -74,7 +67,7 @@ class CommonLines:
         self._release(path, leads=True)
         self._written[path] += write(data)
         buffer.flush()
-        self._note(path, self._written[path])
+        os.pwrite(self._open_note(path), _NOTE.pack(self._rounds, self._written[path]), 0)
         return len(data)
 
     @muted()
@@ -83,16 +76,25 @@ class CommonLines:
             self._held[path] = tempfile.SpooledTemporaryFile(max_size=1 << 20)
         return self._held[path].write(data)
 
-    @muted()
-    def _note(self, path: str, size: int, flags: int = 0) -> None:
-        note = notes.path_of(("common lines", path), per_session=True)
-        note.parent.mkdir(exist_ok=True)
-        with open(os.open(note, os.O_WRONLY | os.O_CREAT | flags, 0o600), "wb") as file:
-            file.write(_NOTE.pack(self._rounds, size))
+    def _open_note(self, path: str, flags: int = 0) -> int:
+        """Returns a descriptor that stays open until the next round, or the next log's line."""
+        if flags or self._note[0] != path:
+            self._close_note()
+            with muted():
+                note = notes.path_of(("common lines", path), per_session=True)
+                note.parent.mkdir(exist_ok=True)
+                self._note = path, os.open(note, os.O_WRONLY | os.O_CREAT | flags, 0o600)
+        return self._note[1]
+
+    def _close_note(self) -> None:
+        if self._note[0]:
+            os.close(self._note[1])
+            self._note = "", -1
 
     def _end_round(self, rounds: int, leads: bool) -> None:
         for path in list(self._held):
             self._release(path, leads)
+        self._close_note()
         self._written.clear()
         self._rounds = rounds
 
@@ -110,7 +112,7 @@ class CommonLines:
 
     def _first_unwritten(self, path: str, leads: bool) -> int | None:
         try:
-            self._note(path, 0, os.O_EXCL)
+            os.write(self._open_note(path, os.O_EXCL), _NOTE.pack(self._rounds, 0))
         except FileExistsError:
             note = notes.path_of(("common lines", path), per_session=True).read_bytes()
             rounds, size = _NOTE.unpack(note.ljust(_NOTE.size, b"\0"))

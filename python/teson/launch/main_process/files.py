@@ -68,8 +68,6 @@ def everywhere(runner: StepRunner) -> AbstractContextManager[None] | None:
 def expect_unguarded_writes(guard: str) -> None:
     """The guard at this place is true on every worker, also for code outside its block."""
     appends.current.rank_test = guard
-    if writer.current:
-        writer.current.expect_unguarded_writes(guard)
 
 
 def _writer_for(runner: StepRunner) -> writer.Writer | None:

@@ -192,6 +192,7 @@ def _is_main(frame: FrameType, per_host: bool) -> bool:
     """Answers the guard that `frame` is evaluating, and enters its block. This may wait."""
     if is_adapted(frame):
         return True
+    turns.release_files()
     if _answers and _answers[-1] is not None:
         if _listeners and process.is_main_thread():
             _listeners[-1]()

@@ -82,6 +82,12 @@ def going_first(per_host: bool) -> Iterator[None]:
     barrier()
 
 
+def release_files() -> None:
+    """Call this where the workers may take different branches."""
+    if writer.current and process.is_main_thread():
+        writer.current.unguarded.release()
+
+
 def barrier() -> None:
     """Waits for the workers in the quorum. Before the join, the guards order the workers."""
     runner = runner_if_any()
@@ -96,6 +102,7 @@ def turn(per_host: bool = False, waits: bool = True, guard: str | None = None) -
     With `waits`, the other workers wait for the block's end. If `per_host` is set too, and the
     workers have not joined yet, one worker of each host runs it.
     `guard` is the place of the script's guard, for messages."""
+    release_files()
     runner = runner_if_any()
     key = None if runner and runner.script.has_joined else key_of(_stack(), per_host)
 

@@ -104,6 +104,11 @@ class Process:
     def has_peers(self) -> bool:
         return self.count > 1
 
+    @property
+    def serves_calls(self) -> bool:
+        """Whether this is a worker of a replicated actor."""
+        return "serves_calls=true" in self.settings["script.options"]
+
     def warn(self, notice: Notice) -> None:
         """Shows a warning that no other worker has."""
         with self.output.aside():
@@ -145,7 +150,7 @@ class Process:
         elif is_deterministic() and "determinis" in message.lower() and "--" not in message:
             # FlashAttention 3, for example, refuses some shapes in deterministic mode.
             message += " (`teson launch --no-deterministic` allows any kernel)"
-        if _may_be_bug(error) and "serves_calls=true" not in self.settings["script.options"]:
+        if _may_be_bug(error) and not self.serves_calls:
             self.library.teson_script_raised(words_of(error).encode(errors="replace"))
         self.library.teson_script_fail(message.encode(errors="replace"), is_mistake)
         raise AssertionError  # That call never returns.

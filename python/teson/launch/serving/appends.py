@@ -18,6 +18,7 @@ from teson.common.file_events import muted
 from teson.launch.compat import Original
 from teson.launch.files import appends as unguarded_appends
 from teson.launch.files.interception import intercepting, paths_in
+from teson.launch.files.one_writer import writer
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
@@ -79,6 +80,8 @@ class Appends:
 
     def find_open_logs(self) -> None:
         """Takes the logs that the constructor or an import has opened, as `logging` does."""
+        if writer.current:
+            writer.current.unguarded.release()
         streams = (each for each in gc.get_objects() if type(each) in _STREAMS)
         for stream in streams:
             with suppress(OSError, ValueError):  # It is closed, or has no descriptor.
@@ -141,8 +144,6 @@ class Appends:
         if stream.readable() or not stat.S_ISREG(status.st_mode) or not status.st_nlink:
             return False
         self._logs[stream] = _Log(_path_of(descriptor), os.O_WRONLY | flags & os.O_APPEND)
-        if isinstance(stream, io.TextIOWrapper):  # main_process/common_lines.py would see it too.
-            stream.buffer.__dict__.pop("write", None)
         unguarded_appends.current.forget(self._logs[stream].path)
         return True
 

@@ -1,16 +1,14 @@
-"""Names the files that native code or another program writes in a block that all workers run.
+"""Stops the run if several workers write a file through native code, in a block that all run.
 
 No overlay can divert such a write, so every worker makes it. A worker finds these files among the
-kernel's notices (inotify), as those that Python has not announced. A notice does not name the
-writer. So where workers may be at different lines, as before training, they compare their findings.
+kernel's notices, as those that Python has not announced. If the kernel does not name the writer, it
+may be another job, and the file gets only a warning.
 """
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import os
-import struct
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -20,47 +18,18 @@ from teson.common.file_events import Change, FileEvent, muted
 from teson.common.journal import databases
 from teson.common.kept_files import files_in
 from teson.common.own_code import is_scripts_call
-from teson.launch.runtime import notes
-from teson.notices import NotChecked, Notice
+from teson.launch import Refusal
+from teson.launch.runtime import notes, process
+from teson.notices import Accepted, NotChecked, Notice, accepts_changes
 
+from .. import landlock
 from ..unshared import UnsharedPaths
+from .written_files import WrittenFiles
 
-_IN_CLOSE_WRITE = 0x8
-_EVENT = struct.Struct("iIII")  # struct inotify_event: the watch, mask, cookie and name's length
-_READ_BYTES = 1 << 16
 _FOLDERS_MAX = 256
 _SCANNED_MAX = 4096  # files in a block's new folders
 _NOTED_MAX = 16  # files of one block
 _WARNINGS_MAX = 3  # There may be a new file in every step.
-
-
-class _WrittenFiles:
-    """Tells which files any process of this host has written in the watched folders."""
-
-    def __init__(self) -> None:
-        self._libc = ctypes.CDLL(None)
-        # The descriptor is -1 at the user's limit, and nothing is found then.
-        self._descriptor = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._folders: dict[int, str] = {}  # by the kernel's number for the watch
-
-    def watch(self, folder: str) -> None:
-        number = self._libc.inotify_add_watch(
-            self._descriptor, os.fsencode(folder), _IN_CLOSE_WRITE
-        )
-        self._folders[number] = folder
-
-    def take(self) -> list[str]:
-        """Returns the files that were closed after writing since the last call."""
-        paths = []
-        with suppress(OSError):  # The read fails once no notice is left.
-            while data := os.read(self._descriptor, _READ_BYTES):
-                while data:
-                    number, _, _, length = _EVENT.unpack_from(data)
-                    end = _EVENT.size + length
-                    if name := data[_EVENT.size : end].rstrip(b"\0"):
-                        paths.append(os.path.join(self._folders[number], os.fsdecode(name)))
-                    data = data[end:]
-        return paths
 
 
 class _SharedList:
@@ -95,11 +64,12 @@ class UndivertedWrites:
         self._warn = warn
         self._workers = workers
         self._name = uuid.uuid4().hex  # of this process, among the workers
-        self._written: _WrittenFiles | None = None  # until the first block
+        self._written: WrittenFiles | None = None  # until the first block
         self._folders: dict[str, bool] = {}  # whether each folder is watched yet
-        self._known: set[str] = set()  # the files that were announced or named
+        self.known: set[str] = set()  # the files that Python has written, or that were named
         # Each running block has a function that takes its files. The innermost block is last.
-        self._reports: list[Callable[[str], None]] = []
+        self._reports: list[Callable[[str], None] | None] = []  # None ignores all files.
+        self.rounds = 0
         self._new_folders: set[str] = set()  # those that the running blocks have made
         self._scanned: set[str] = set()  # the files that were found in these folders
         self._warnings = 0
@@ -111,7 +81,7 @@ class UndivertedWrites:
             self._folders[folder] = False
             if self._reports and os.path.exists(folder):
                 self._watch_folders()
-        self._known.add(event.path)
+        self.known.add(event.path)
         if not self._reports:
             return
         if is_folder and not os.path.exists(folder) and is_scripts_call():
@@ -121,15 +91,19 @@ class UndivertedWrites:
             if self._reports[-1] == self._name_file:
                 self._report_written()
             moved = map(str, files_in(event.source))
-            self._known.update(event.path + each.removeprefix(event.source) for each in moved)
+            self.known.update(event.path + each.removeprefix(event.source) for each in moved)
 
     def leading(self) -> AbstractContextManager[None]:
         """Surrounds a block on the main process, while the others run it too or wait."""
         return self._watching(self._name_file)
 
+    def following(self) -> AbstractContextManager[None]:
+        """Surrounds a block on another worker."""
+        return self._watching(lambda _: None)
+
     def ignoring(self) -> AbstractContextManager[None]:
         """Surrounds a part of a block whose files have a single writer."""
-        return self._watching(lambda _: None) if self._reports else nullcontext()
+        return self._watching(None) if self._reports else nullcontext()
 
     @contextmanager
     def going_first(self) -> Iterator[None]:
@@ -142,7 +116,8 @@ class UndivertedWrites:
     def repeating(self) -> Iterator[None]:
         """Names the files of a main process that was `going_first`, if the block rewrites them."""
         versions = {path: _version_of(path) for path in self._first_files.read()}
-        yield
+        with self.following():
+            yield
         for path, version in versions.items():
             if _version_of(path) not in (version, None):
                 self._name_once(path)
@@ -152,15 +127,31 @@ class UndivertedWrites:
         return self._watching(self._count_witness)
 
     def _count_witness(self, path: str) -> None:
-        witnesses = notes.path_of(("witnesses", path), per_session=True).with_suffix("")
-        witnesses.mkdir(parents=True, exist_ok=True)
-        (witnesses / self._name).touch()
-        if len(os.listdir(witnesses)) >= self._workers:
+        if self._join(("witnesses", path)) >= self._workers:
             self._name_once(path)
 
+    def _count_writer(self, path: str) -> None:
+        """A file with a name of this worker's own has no other writer."""
+        if self._join(("native writers", path, self._unshared.host_of(path), self.rounds)) > 1:
+            self.known.add(path)
+            problem = (
+                f"several workers have written '{path}' through native code, in a guarded block "
+                "that all workers run, so that file may be damaged. Write it in job.once()"
+            )
+            if not accepts_changes():
+                process.worker().fail(Refusal(f"{problem}, or give --accept-changes"))
+            self._warn(Accepted(problem))
+
+    def _join(self, key: object) -> int:
+        """Adds this worker to a group, and returns the group's size."""
+        group = notes.path_of(key, per_session=True).with_suffix("")
+        group.mkdir(parents=True, exist_ok=True)
+        (group / self._name).touch()
+        return len(os.listdir(group))
+
     @contextmanager
-    def _watching(self, report: Callable[[str], None]) -> Iterator[None]:
-        written = self._written = self._written or _WrittenFiles()
+    def _watching(self, report: Callable[[str], None] | None) -> Iterator[None]:
+        written = self._written = self._written or WrittenFiles()
         for folder in (os.getcwd(), *self._first_folders.read()[:_FOLDERS_MAX]):
             self._folders.setdefault(folder, False)
         self._watch_folders()
@@ -190,13 +181,18 @@ class UndivertedWrites:
         files = (str(file) for each in list(self._new_folders) for file in files_in(each))
         unwatched = set(itertools.islice(files, _SCANNED_MAX)) - self._scanned
         self._scanned |= unwatched
-        paths = dict.fromkeys(self._written.take() + sorted(unwatched))
-        for path in itertools.islice(filter(self._is_undiverted, paths), _NOTED_MAX):
+        paths = dict.fromkeys(unwatched) | self._written.take()
+        if not (report := self._reports[-1]):
+            return
+        for path in itertools.islice(filter(self._is_undiverted, sorted(paths)), _NOTED_MAX):
             with suppress(OSError):  # The script must not fail for want of a note.
-                self._reports[-1](path)
+                if paths[path]:
+                    self._count_writer(path)
+                elif paths[path] is None or report == self._count_witness or not landlock.version():
+                    report(path)  # Otherwise only the main process's programs can write.
 
     def _is_undiverted(self, path: str) -> bool:
-        if path in self._known or path.rpartition("-")[0] in databases.connected:
+        if path in self.known or path.rpartition("-")[0] in databases.connected:
             return False
         # A library that writes under a temporary name and renames leaves a whole file.
         return os.path.isfile(path) and not os.path.islink(path) and path not in self._unshared
@@ -207,7 +203,7 @@ class UndivertedWrites:
         notes.agree(("undiverted", path), lambda: self._name_file(path), per_session=True)
 
     def _name_file(self, path: str) -> None:
-        self._known.add(path)
+        self.known.add(path)
         self._warnings += 1
         if self._warnings <= _WARNINGS_MAX:
             self._warn(

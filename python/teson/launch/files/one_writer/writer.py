@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from teson.common import file_events
 from teson.common.file_events import is_muted, muted
@@ -26,8 +26,9 @@ from teson.common.journal.journal import Journal, release_links
 from teson.common.own_code import is_scripts_call
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
+from teson.launch.runtime import process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.runtime.journals import lost_writes
+from teson.launch.runtime.journals import recording
 from teson.launch.runtime.journals.recording import new_aside, root_of
 from teson.launch.runtime.journals.unfinished import (
     UnfinishedWrites,
@@ -50,7 +51,9 @@ _FREE_SPACE_SHARE_MAX = 1 / 32
 class Writer:
     """One worker's role as a writer of files."""
 
-    def __init__(self, run_dir: str, warn: Callable[[Notice], None], workers: int) -> None:
+    def __init__(
+        self, run_dir: str, warn: Callable[[Notice], None], workers: int, is_sharded: bool = False
+    ) -> None:
         self._warn = warn
         self._has_peers = workers > 1
         self._unshared = UnsharedPaths(run_dir)
@@ -61,12 +64,13 @@ class Writer:
         self._earlier = Journal(self._root / "stretch-0")
         self._diversion = Diversion(self._unshared, self._earlier)
         self._unfinished = UnfinishedWrites(self._root)
-        self._common: list[Callable[[], None]] = []  # These end the unguarded writes.
-        self._unguarded = UnguardedWrites(run_dir, warn)
+        self.unguarded = UnguardedWrites(run_dir, self._unshared.host_of, is_sharded)
         self.undiverted = UndivertedWrites(run_dir, self._unshared, warn, workers)
         self.on_lost_write: Callable[[str], None] = lambda _: None
+        self.on_append: Callable[[IO[Any]], None] = lambda _: None  # gets the script's logs
         self.is_in_block = False
         self._is_in_round = False
+        self._is_in_native_write = False
         self._leads = False
         self._notes_writes = False  # whether the next leader could take back the running write
         self._is_followed = False  # whether the other workers are running the same block now
@@ -97,11 +101,6 @@ class Writer:
             if is_unawaited and is_repeated:  # After an exception, the files may be incomplete.
                 self._report_finished()
 
-    def expect_unguarded_writes(self, guard: str) -> None:
-        """The guard at this place is true on every worker, and may decide on later writes."""
-        if self._has_peers:
-            self._unguarded.guard = guard
-
     @contextmanager
     def following(self, timing: Timing) -> Iterator[None]:
         """Surrounds a block on a worker that is not the main process."""
@@ -112,6 +111,7 @@ class Writer:
                 stack.enter_context(self.confining(lambda: self._diversion.is_active))
                 stack.callback(self._divert, False)
                 self._divert(True)
+                stack.enter_context(self.undiverted.following())
             yield
 
     def confining(
@@ -132,6 +132,7 @@ class Writer:
         if self.is_in_block:
             yield None
             return
+        self.unguarded.release()
         self.is_in_block = True
         try:
             with ExitStack() as stack:
@@ -164,12 +165,13 @@ class Writer:
         with self.undiverted.ignoring():
             yield
         self._is_in_round = False
-        self._unguarded.forget()
+        self.unguarded.end_round(rounds)
         if self._leads and self._earlier.versions:
             self._earlier.discard()
         self._earlier = Journal(self._root / f"stretch-{rounds}")
         self.drop()
         self._position = (rounds, 0)
+        self.undiverted.rounds = rounds
         self._has_written = False
         self._denied_program = ""
         if was_on and self.is_in_block and not self._leads:
@@ -178,8 +180,7 @@ class Writer:
     def end_writes(self) -> None:
         """Lets the files stand that are still open, such as logs."""
         self._unfinished.end_all()
-        while self._common:
-            self._common.pop()()
+        self.unguarded.end_writes()
 
     def set_leads(self, leads: bool, repeats_block: bool = False) -> None:
         """Takes the news of who leads. A new leader completes its predecessor's files.
@@ -267,9 +268,6 @@ class Writer:
         """Is told of each change to a real file."""
         self._has_written |= self._notes_writes
         self.undiverted.note(event)
-        is_unguarded = not (self.is_in_block or self._is_in_round)
-        if is_unguarded and event.change == file_events.Change.WRITE:
-            self._unguarded.note(event.path, rounds=self._position[0])
         self._make_dropped_folder(event)
 
     def _make_dropped_folder(self, event: file_events.FileEvent) -> None:
@@ -298,28 +296,45 @@ class Writer:
         self, original: Original, file: Any, mode: str = "r", *others: object, **keywords: object
     ) -> object:
         """Wraps `open`, for as long as the process lives."""
+        if not set(mode) & set("wax+"):
+            return original(file, mode, *others, **keywords)
+        is_scripts = is_scripts_call()
+
+        def open_followed(**opener: object) -> IO[Any]:
+            stream: IO[Any] = original(file, mode, *others, **keywords | opener)
+            if is_scripts:
+                recording.follow(stream, is_early="w" in mode and self._has_peers)
+            return stream
+
         is_new_version = bool(set(mode) & set("wx")) and not keywords.get("opener")
-        end = self._begin_write(file) if is_new_version else None
-        stream = original(file, mode, *others, **keywords)
+        path = self._shared_path(file) if is_new_version else None
+        if path and is_scripts and self._is_unguarded():
+            self.undiverted.known.add(path)
+            return self.unguarded.open(path, open_followed)
+        end = self._begin_write(path)
+        stream = open_followed()
         if end:
             call_at_close(stream, end)
+        if is_scripts and "a" in mode:
+            self.on_append(stream)
         return stream
 
-    def _begin_write(self, file: object) -> Callable[[], None] | None:
-        """Prepares for a death in a write that no other worker may repeat. Returns its end."""
+    def _shared_path(self, file: object) -> str | None:
+        """Returns the real path of a file that other workers may write or need too."""
         if is_muted() or not self._has_peers or not isinstance(file, (str, bytes, os.PathLike)):
             return None
         if not file_events.holds_data(os.path.abspath(os.fsdecode(file))):
             return None
         path = os.path.realpath(os.fsdecode(file))
-        if path in self._unshared:
-            return None
-        if self._notes_writes and self._leads:
-            return self._unfinished.begin(path)
-        if self.is_in_block or self._is_in_round or not is_scripts_call():
-            return None
-        self._common.append(lost_writes.begin(path))
-        return self._common[-1]
+        return None if path in self._unshared else path
+
+    def _is_unguarded(self) -> bool:
+        is_within = self.is_in_block or self._is_in_round or self._is_in_native_write
+        return not is_within and process.is_main_thread()
+
+    def _begin_write(self, path: str | None) -> Callable[[], None] | None:
+        """Prepares for a death in a write that no other worker may repeat. Returns its end."""
+        return self._unfinished.begin(path) if path and self._notes_writes and self._leads else None
 
     def diverts(self, file: object) -> bool:
         """Whether the running code's changes to this file go to the overlay."""
@@ -355,11 +370,18 @@ class Writer:
             os.remove(copy)
             Path(copy).write_bytes(OMITTED)
 
-    @contextmanager
-    def writing(self, file: object) -> Iterator[None]:
-        """Surrounds native code that writes a real file."""
-        end = self._begin_write(file)
-        yield
+    def write_natively(self, file: FilePath, write: Callable[[Any], None]) -> None:
+        """Lets native code `write` a real file."""
+        path = self._shared_path(file)
+        if path and self._is_unguarded() and is_scripts_call():
+            self._is_in_native_write = True
+            try:
+                self.unguarded.write_natively(path, lambda other: write(other or file))
+            finally:
+                self._is_in_native_write = False
+            return
+        end = self._begin_write(path)
+        write(file)
         if end:
             end()
 

@@ -18,7 +18,7 @@ from teson.common.journal.databases import stamp_of
 from teson.common.journal.journal import name_of
 from teson.launch.runtime import notes
 
-_written: set[str] = set()  # the files that this process has written without a guard
+_written: set[str] = set()  # the files that this process's script has written without a guard
 
 
 def _list() -> Path:
@@ -44,14 +44,18 @@ def _running_saves() -> Path:
     return notes.path_of("running saves", per_session=False).with_suffix("")
 
 
+def expect(path: str) -> None:
+    """The script counts on this file, which one of the workers writes without a guard."""
+    _written.add(path)
+
+
 @muted()
 def begin(path: str) -> Callable[[], None]:
-    """Call this before all workers write the same file, and its result after the write.
+    """Call this before this worker writes a file for all workers, and its result after the write.
 
     A file's note names the worker that has truncated it last, on whom the file then depends."""
     note = _running_saves() / name_of(path)
     text = os.fsencode(f"{path}\0{os.urandom(8).hex()}")
-    _written.add(path)
     with suppress(OSError):  # The script's write must not fail for want of a note.
         note.parent.mkdir(parents=True, exist_ok=True)
         note.write_bytes(text)

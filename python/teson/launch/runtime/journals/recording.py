@@ -16,7 +16,6 @@ from teson.common.journal.databases import stamp_of
 from teson.common.kept_files import KeptFiles
 from teson.common.own_code import is_scripts_call
 from teson.launch import Refusal
-from teson.launch.compat import Original
 from teson.launch.runtime import process
 from teson.notices import accepts_changes
 
@@ -53,15 +52,10 @@ def repeated_part(event: FileEvent, is_unshared: Callable[[str], bool]) -> FileE
     return None
 
 
-def open_followed(
-    original: Original, file: Any, mode: str = "r", *others: object, **keywords: object
-) -> IO[Any]:
-    """Wraps `open`."""
-    stream: IO[Any] = original(file, mode, *others, **keywords)
-    if stream.writable() and is_scripts_call() and open_files.follow(stream):
-        is_early = "w" in mode and process.worker().has_peers
+def follow(stream: IO[Any], is_early: bool) -> None:
+    """Takes a file that the script has opened to write. `is_early`: others may yet truncate it."""
+    if open_files.follow(stream):
         (unaligned if is_early else open_files.streams).add(stream)
-    return stream
 
 
 def lost_in(versions: journal.Versions) -> dict[str, str]:

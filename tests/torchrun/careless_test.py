@@ -1,5 +1,6 @@
 """A restart gives the result and the files of plain Python, or the job stops before the harm."""
 
+import json
 import re
 import sqlite3
 import subprocess
@@ -13,6 +14,7 @@ from interpreter import PYTHON
 from torchrunning import MATCHES, SCRIPTS, TWO, environment, expect, start
 
 from teson.torchrun.files.protection import has_forgotten_score
+from teson.torchrun.restart.best_scores import BestScores
 
 pytestmark = pytest.mark.forks("torch")
 
@@ -112,8 +114,14 @@ def test_the_lines_of_another_experiment_are_never_taken_back(case, habit, statu
 
 
 @pytest.mark.slow
-def test_a_forgotten_best_score_stops_the_job_before_the_best_model_is_lost(case, other_mount):
-    run = start(case, CARELESS, "none", BEST=20, KILL=34, OUT=other_mount)
+def test_a_forgotten_best_score_is_restored(case):
+    expect(start(case, CARELESS, "none", BEST=20, KILL=24), 0, plain_result(case))
+    assert step_in(case.folder / "out/best.pt") == 20
+
+
+@pytest.mark.soak
+def test_a_lost_score_stops_the_job_before_the_best_model_is_replaced(case, other_mount):
+    run = start(case, CARELESS, "scores_with_tensors", BEST=20, KILL=34, OUT=other_mount)
     expect(run, 1, "was stopped before it replaced", "best.pt")
     assert step_in(other_mount / "best.pt") == 20
 
@@ -145,3 +153,30 @@ def test_a_model_that_still_improves_is_replaced_with_a_backup(case, other_mount
 )
 def test_only_a_skipped_occasion_shows_a_forgotten_score(written, resumed, steps_since, expected):
     assert has_forgotten_score(written, resumed, steps_since) == expected
+
+
+class Stopper:
+    def __init__(self):
+        self.lowest = None
+
+    def note(self, loss):
+        if self.lowest is None or loss < self.lowest - 0.001:
+            self.lowest = loss
+
+
+def test_scores_are_found_by_their_use_and_settings_are_left_alone():
+    def attempt(losses, limit, earlier=None):
+        stopper, record, peak, top = Stopper(), {"least": 9.0}, 0, 0.0
+        limit = min(limit, 100.0)
+        scores = BestScores()
+        scores.restore(earlier or {})
+        scores.read()
+        for loss in losses:
+            stopper.note(loss)
+            peak = max(peak, -loss + 5)
+            if record["least"] > loss:
+                record["least"], top = loss, loss + 1
+        return scores.read(), (stopper.lowest, record["least"], peak, top, limit)
+
+    saved, _ = attempt([3.0, 1.0, 2.0], limit=7.0)
+    assert attempt([4.0], 8.0, json.loads(json.dumps(saved)))[1] == (1.0, 1.0, 4.0, 0.0, 8.0)

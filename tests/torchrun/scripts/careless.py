@@ -79,9 +79,11 @@ def end_epoch(step):
     global best
     with averaged_weights() if habit == "saves_an_average" else contextlib.nullcontext():
         save(step)
-    error = abs(step - int(os.environ.get("BEST", 0)))
+    error = abs(step - float(os.environ.get("BEST", 0)))
     if habit == "knows_its_score":  # It improves again after a plateau.
         error = {10: 3, 20: 2, 30: 4, 40: 1}[step]
+    if habit == "scores_with_tensors":
+        error = torch.tensor(error)
     if "BEST" in os.environ and error < best:
         best = error
         save(step, "best.pt")

@@ -25,6 +25,7 @@ from teson.torchrun.files.mounts import mount_of
 from teson.torchrun.files.scores import may_hold_score
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Topic, Verdict
+from teson.torchrun.restart.best_scores import BestScores
 from teson.torchrun.snapshots.files import remove
 
 # A rank that saves no weights may still save its random state, or its position in the data. So this
@@ -107,10 +108,11 @@ class Protection:
     they may be the best model of a script that has forgotten its best score.
     """
 
-    def __init__(self, link: Link, count_weights: Callable[[], int]) -> None:
+    def __init__(self, link: Link, count_weights: Callable[[], int], scores: BestScores) -> None:
         job = link.job
         self.loaded = LoadedFiles(link)
         self._count_weights = count_weights
+        self._scores = scores
         self._is_restart = link.verdict == Verdict.PENDING and not job.past["was_completed"]
         # --resume ignores an earlier run's checkpoints, which a user may not expect to lose.
         self.keeps_foreign_files = bool(job.options["resume"]) and not job.past["saves"]
@@ -331,7 +333,8 @@ class Protection:
             self._removed_models[file] = self.label(step) if step else self._link.job.label
             return
         resumed = self._resumed_save()
-        if resumed and has_forgotten_score(written, resumed["step"], step):
+        is_unknown = not self._scores.knows_any
+        if resumed and is_unknown and has_forgotten_score(written, resumed["step"], step):
             # A script that knows its score may also improve on it at the first occasion.
             if not may_hold_score(self.loaded.written_since(self._link.job.past["run_began_ns"])):
                 self._stop_before(

@@ -1,7 +1,7 @@
 """Carries over a restart what a script's checkpoint may lack.
 
-The random generators are put back. Modules and schedulers are only compared, since the script may
-have its own reasons for their state.
+The random generators and the best scores are put back. Modules and schedulers are only compared,
+since the script may have its own reasons for their state.
 
 A restart reaches its loop by another path than the run did, and a validation or a loader draws
 numbers on the way. So each rank records its generators at the *places* that both paths share: where
@@ -29,6 +29,7 @@ from teson.torchrun import messages, sampling
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Verdict
 from teson.torchrun.restart import census, generators
+from teson.torchrun.restart.best_scores import BestScores, Scores
 from teson.torchrun.restart.generators import States
 
 _RECENT_STEPS = 32  # A thread may begin to write a checkpoint so many steps after its export.
@@ -45,6 +46,7 @@ class Record:
     # If this is empty, the run has ended with its save, and has not shown how it would go on.
     places: dict[str, States] = field(default_factory=dict)
     censuses: list[census.Census] = field(default_factory=list)  # at the save, and at the next call
+    scores: Scores = field(default_factory=dict)
 
 
 class Continuation:
@@ -54,6 +56,7 @@ class Continuation:
     """
 
     def __init__(self, link: Link, find_weights: Callable[[], list[int]]) -> None:
+        self.best_scores = BestScores()
         self._link = link
         self._find_weights = find_weights
         self._lock = threading.Lock()  # The link's thread stores records too.
@@ -80,6 +83,7 @@ class Continuation:
 
     def on_export(self) -> None:
         self._note_for_load()
+        self._record.scores = self.best_scores.read()
         if self._link.rank == 0:  # Under DDP, the other ranks' buffers are rightly lost.
             self._record.censuses = [census.take_census()]
 
@@ -91,6 +95,8 @@ class Continuation:
         place = _place()
         if (earlier := self._find_record()) and earlier.places:
             generators.set_states(earlier.places.get(place) or earlier.passes.get(place, {}))
+        if earlier:
+            self.best_scores.restore(earlier.scores)
         states = generators.get_states()
         self._record.places.setdefault(place, states)
         self._record.at_load = {}
@@ -107,6 +113,8 @@ class Continuation:
             self._compare(earlier, place)
         if earlier:
             generators.set_states(earlier.places.get(place, {}))
+            self.best_scores.restore(earlier.scores)
+        record.scores = self.best_scores.read()
         states = record.places[place] = generators.get_states()
         if not self._has_called_model:
             self._has_called_model = True

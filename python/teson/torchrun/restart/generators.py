@@ -6,7 +6,7 @@ Only the libraries that the script has imported are used.
 # mypy: allow-untyped-calls
 from __future__ import annotations
 
-import json
+import marshal
 import random
 import sys
 from collections.abc import Callable
@@ -14,8 +14,9 @@ from typing import Any
 
 from teson.torchrun import sampling
 
-States = dict[str, str]  # as text, by the generator's name
+States = dict[str, str]  # in hexadecimal digits, by the generator's name
 TORCH = "torch"  # the CPU's generator, from which a DataLoader takes its order
+_MARSHAL_VERSION = 2  # It is several times as fast as JSON, and equal values get equal bytes.
 
 
 def seeders(key: str) -> dict[str, Callable[[Any], None]]:
@@ -40,13 +41,19 @@ def seeders(key: str) -> dict[str, Callable[[Any], None]]:
 def get_states() -> States:
     import torch
 
-    states = {"random": json.dumps(random.getstate())}
+    states = {"random": marshal.dumps(random.getstate(), _MARSHAL_VERSION).hex()}
     states[TORCH] = sampling.bytes_of(torch.get_rng_state()).hex()
     if torch.cuda.is_initialized():
         states["cuda"] = sampling.bytes_of(torch.cuda.get_rng_state()).hex()
     if numpy := sys.modules.get("numpy.random"):
-        states["numpy"] = json.dumps(numpy.get_state(False), default=lambda array: array.tolist())
+        states["numpy"] = marshal.dumps(_plain(numpy.get_state(False)), _MARSHAL_VERSION).hex()
     return states
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _plain(each) for key, each in value.items()}
+    return value.tolist() if hasattr(value, "tolist") else value
 
 
 def set_states(states: States) -> None:
@@ -54,12 +61,11 @@ def set_states(states: States) -> None:
 
     for name, text in states.items():
         if name == "random":
-            version, words, gauss = json.loads(text)
-            random.setstate((version, tuple(words), gauss))
+            random.setstate(marshal.loads(bytes.fromhex(text)))
         elif name == "numpy":
             import numpy
 
-            numpy.random.set_state(json.loads(text))
+            numpy.random.set_state(marshal.loads(bytes.fromhex(text)))
         else:
             state = torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8)
             (torch if name == TORCH else torch.cuda).set_rng_state(state)

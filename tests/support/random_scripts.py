@@ -43,6 +43,17 @@ SIDE_EFFECTS = {
     ),
     "function": Part("lazy = Box(f=None)", "lazy.f = lazy.f or (lambda v: v + 2); x = lazy.f(x)"),
     "gradient": Part("", "x += 0 if model.weight.grad is None else int(model.weight.grad[0, 0])"),
+    "rare penalty": Part(
+        "turns = 0", "turns += 1; x += 5 * (turns % 17 == 0)", "turns", assigns="turns"
+    ),
+    "length": Part("items_seen = []", "items_seen.append(0); x += len(items_seen) % 11 == 0"),
+    "read sum": Part("spent = Box(n=0)", "spent.n += x % 7; x += spent.n > 50", "spent.n"),
+    "thread": Part(
+        "watched = 0\nthreading.Thread(target=lambda: time.sleep(999), daemon=True).start()",
+        "watched += x",
+        "watched",
+        "watched",
+    ),
     "generator": Part("draw = random.Random(1)", "x += draw.randrange(9)"),
 }
 STATES = {
@@ -88,6 +99,16 @@ STATES = {
     ),
     "stage": Part(
         "stage = Box(f=abs)", "if step == 3:\n    stage.f = lambda v: 3 * v", "stage.f(step)"
+    ),
+    "long list": Part(
+        "samples = [dict(weight=1) for _ in range(2000)]",
+        "samples[1100 + step * 90]['weight'] = loss % 5",
+        "sum(each['weight'] for each in samples)",
+    ),
+    "moved rows": Part(
+        "model.frozen = torch.nn.Parameter(torch.arange(8.0).view(4, 2), requires_grad=False)",
+        "model.frozen.data.copy_(model.frozen.roll(1, 0))",
+        "int(model.frozen[0, 0])",
     ),
     "text": Part("phase = 'a'", "phase += 'ab'[loss % 2]", "phase.count('b')", "phase"),
 }
@@ -146,6 +167,10 @@ FILE_OPERATIONS = {
         "if step > 1:\n    os.remove(f'model-{step - 1}.pt')",
     ),
     "appending program": Part("", "os.system(f'echo {step} >>appended.txt')"),
+    "read back": Part(
+        "",
+        "Path('rows.txt').write_text(text * 9999)\nassert len(open('rows.txt').read()) > 9999",
+    ),
     "earlier": Part("", "with open('earlier.log', 'a') as file:\n    print(text, file=file)"),
 }
 # In the third place, all workers run the block, since it sets a variable.
@@ -153,7 +178,12 @@ PLACES = {
     "once": "def write():\n{code}\njob.once(write)",
     "guard": "if rank == 0:\n{code}",
     "shared guard": "if rank == 0:\n    writes += 1\n{code}",
+    "no guard": "{flat}",
+    "rank value": "role = 'main' if rank == 0 else None\nif role:\n{code}",
 }
+# In the last two places, all workers run the code. That is the same as one process only for these.
+OVERWRITES = ("overwrite", "save", "rename", "copy", "read back")
+FITTING = {"no guard": OVERWRITES, "rank value": (*OVERWRITES, "append", "header", "earlier")}
 ITEMS = {
     "numbers": ("", "for step in job.steps(range(1, STEPS + 1)):", "range(4 * step, 4 * step + 4)"),
     "epochs": (
@@ -175,7 +205,7 @@ ITEMS = {
 }
 HEAD = f"""\
 import collections, contextlib, copy, itertools, json, os, random, shutil, sqlite3, subprocess
-import zipfile
+import threading, time, zipfile
 from pathlib import Path
 from types import SimpleNamespace as Box
 import numpy, torch
@@ -241,7 +271,10 @@ def generate(seed):
     effects = choice.sample(list(SIDE_EFFECTS), choice.randint(1, 2))
     states = choice.sample(list(STATES), choice.randint(1, 3))
     operations = choice.sample(list(FILE_OPERATIONS), choice.randint(1, 3))
-    places = choice.choices(list(PLACES), k=len(operations))
+    places = [
+        choice.choice([place for place in PLACES if name in FITTING.get(place, FILE_OPERATIONS)])
+        for name in operations
+    ]
     (source,) = choice.choices(list(ITEMS), [4, 2, 2, 1])
     is_in_function = choice.random() < 0.5
 
@@ -253,7 +286,7 @@ def generate(seed):
         if operation.setup:
             setup.append(PLACES["guard"].format(code=_indented(operation.setup)))
         (lines,) = choice.choices([before, after], [1, 3])
-        lines.append(PLACES[place].format(code=_indented(operation.code)))
+        lines.append(PLACES[place].format(code=_indented(operation.code), flat=operation.code))
     assigned = ", ".join(filter(None, (SIDE_EFFECTS[name].assigns for name in effects)))
     body = BODY.format(
         setup="\n".join(filter(None, setup)),

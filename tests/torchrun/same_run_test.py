@@ -24,6 +24,7 @@ CHOICES = {
     "average": "none module buffers",
     "every": "6 6 4",
     "layout": "last numbered",
+    "best": "none global attribute",
     "mistake": "none none none none forgets_average forgets_schedule skips_epoch",
 }
 

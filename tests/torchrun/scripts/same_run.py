@@ -31,6 +31,7 @@ DEFAULTS = dict(
     average="none",
     every="6",
     layout="last",
+    best="none",
     mistake="none",
 )
 way = SimpleNamespace(**DEFAULTS | dict(word.split("=") for word in sys.argv[1:]))
@@ -105,6 +106,18 @@ def validate(step):
     if rank == 0:
         with open("scores.csv", "a") as file:
             print(f"{step},{score:.6f}", file=file)
+    pick_best(abs(step - 11) + score / 1000)
+
+
+def pick_best(error):
+    """The checkpoint lacks the best score."""
+    global best
+    is_best = error < best if way.best == "global" else error < record.least
+    best = min(best, error)
+    if error < record.least:
+        record.least = error
+    if is_best and way.best != "none" and rank == 0:
+        torch.save([step, net.state_dict()], "best.bin")
 
 
 def save(step):
@@ -147,6 +160,8 @@ schedule = {
 }[way.schedule]()
 parts = {"net": net, "optimizer": optimizer, "average": average, "schedule": schedule}
 seen = []
+best = float("inf")
+record = SimpleNamespace(least=1e9)
 if way.split == "before_load":
     training, validation = split()
 step = load()
@@ -166,7 +181,8 @@ while step < 4 * EPOCH:
 if rank == 0:
     tensors = [*net.parameters(), *average.state_dict().values()]
     digest = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in tensors))
-    print("RESULT", digest.hexdigest(), Path("scores.csv").read_text().split())
+    best_step = way.best != "none" and torch.load("best.bin")[0]
+    print("RESULT", digest.hexdigest(), Path("scores.csv").read_text().split(), best_step)
     different = {tuple(seen[first : first + 4]) for first in range(0, len(seen), 4)}
     print(f"{len(different)} batches, {len(set(seen) & set(validation))} leaks")
 if world_size > 1:

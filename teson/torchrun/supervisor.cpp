@@ -158,10 +158,16 @@ void JobSupervisor::end_if_complete() {
     step = std::max(step, groups_[replica].step());
   if (job_.completed.size() < groups_.size()) {
     if (step == 0 || std::ranges::any_of(groups_, &GroupSupervisor::has_joined)) return;
-    run_.journal.warning(job::Topic::not_checked,
-                         fmt::format("only {} of {} groups took part in the end; what only another "
-                                     "one would write is missing",
-                                     job_.completed.size(), groups_.size()));
+    const std::string absence = fmt::format("only {} of {} groups took part in the end",
+                                            job_.completed.size(), groups_.size());
+    if (job_.progress.history.highest_saved_step() < step)
+      return parts_.stops.end(
+          {.reason = fmt::format("{}, and none has saved the last step, {}, so the result may be "
+                                 "missing. Let the group with participating_rank() 0 save that "
+                                 "step, and repeat the command",
+                                 absence, step),
+           .step = step});
+    run_.journal.warning(job::Topic::not_checked, absence + ", but the last step is saved");
   }
   // A repeated command that finds nothing left to train has the earlier session's result.
   std::string& difference = job_.progress.history.notes.group_difference;

@@ -129,20 +129,23 @@ def test_an_error_that_aborts_every_step_is_named(case):
 
 @pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
-def test_a_late_group_does_not_end_the_export_of_another(case):
+@pytest.mark.parametrize(("remainder", "status"), [(0, 0), (3, 1)])
+def test_a_late_group_does_not_end_the_export_of_another(case, remainder, status):
+    """The script saves every fifth step. Without the last one, the result may be missing."""
     (case.folder / "exporting").touch()
     (case.folder / "imports.py").write_text(
         f"import runpy, sys, torchft\nsys.path.append('{SCRIPTS}')\n"
         f"runpy.run_path('{DDP}', run_name='__main__')"
     )
     run = start(case, "--replicas=2", *GROUPS)
-    last = trains_with(run, 2) + 20
+    last = trains_with(run, 2) // 5 * 5 + 25 + remainder
     (case.folder / f"last{last}").touch()
     wait_until(lambda: len(list(case.folder.glob("done*"))) == 2, 300, run.text)
     os.kill(int((case.folder / "pid1").read_text()), signal.SIGKILL)
     wait_until(lambda: "it is behind" in run.text() or run.process.poll(), 300, run.text)
     (case.folder / "exporting").unlink()
-    assert expect(run, 0, "only 1 of 2 groups").summary()["steps"] == last
+    assert expect(run, status, "only 1 of 2 groups").summary()["steps"] == last
+    assert ("none has saved the last step" in run.text()) == bool(status)
     unused = start(case, "--replicas=2", "imports.py", "out", name="ddp")
     expect(unused, 2, "uses torchft")
 
@@ -231,7 +234,7 @@ def test_groups_leave_bad_hosts_and_a_missing_one_is_not_awaited(case):
         rejoined(run, 2)
         command("drain", run.folder, unhealthy)
         command("drain", run.folder, events(run, "action")[-1]["host"])
-        (case.folder / f"last{trains_with(run, 1) + 20}").touch()
+        (case.folder / f"last{trains_with(run, 1) // 5 * 5 + 25}").touch()
         expect(run, 0, "a drained host", "an unhealthy host", "only 1 of 2 groups")
     assert_no_step_was_repeated(run)
 

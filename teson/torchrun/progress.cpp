@@ -201,8 +201,8 @@ void Progress::commit(Step step) {
                                        world_size_));
   }
   if (!lost_module_.empty() && differences_.insert("modules").second)
-    on_difference(fmt::format("a module of the class {} is not as it was at step {}. Save and load "
-                              "every module, with its buffers and frozen weights",
+    on_difference(fmt::format("{} is not as it was at step {}. Save and load "
+                              "every module and moving average, with buffers and frozen weights",
                               lost_module_, print.step - 1),
                   /*is_unsound=*/true);
   check_data(print);

@@ -121,7 +121,7 @@ class Progress {
   std::string fault_;
   // What the ranks have found at their first call of the model (restart/continuation.py):
   bool is_redrawn_ = false;  ///< some numbers that were drawn before that call may have differed
-  std::string lost_module_;  ///< the class of a module that is not as at the checkpoint
+  std::string lost_module_;  ///< names a module or variable that is not as at the checkpoint
   bool has_lost_schedule_ = false;  ///< a scheduler has counted less than at the checkpoint
   std::string other_data_;          ///< the first difference that other draws may still explain
 };

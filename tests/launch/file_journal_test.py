@@ -121,6 +121,21 @@ with open("table.csv", "w") as file:
 with open("table.csv", "a") as file:
     print("row", file=file)
 """
+UNANNOUNCED = """
+import numpy, shelve
+sums = numpy.memmap("sums.bin", "u1", "w+", shape=2)
+if rank == 0:
+    log = os.open("log.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+for step in job.steps(range(1, 8)):
+    train()
+    if rank == 0:
+        sums[step % 2] += step
+        os.write(log, b"%d" % step)
+        with shelve.open("shelf") as shelf:
+            shelf["count"] = shelf.get("count", 0) + 1
+    die_if(step == 6)
+print("count", job.once(lambda: shelve.open("shelf")["count"]))
+"""
 EXPORTS = """
 import pyarrow.csv, pyarrow.feather
 for step in job.steps(range(1, 11)):
@@ -205,6 +220,15 @@ def test_a_file_that_all_workers_write_has_one_writer(case, layout):
     assert not run.summary()["failures"] and "damaged" not in run.text(), run.text()
     assert (case.folder / "table.csv").read_text() == "header\nrow\n"
     assert not (case.folder / "saving.tmp").exists()
+
+
+@pytest.mark.soak
+def test_a_rollback_takes_back_descriptors_mappings_and_shelves(case):
+    (case.folder / "a.py").write_text(LOOP + UNANNOUNCED)
+    text = launch(case, "run", ["a.py", "die"], sets=["checkpoint.every=3"]).text()
+    assert (case.folder / "died").exists() and "count 7" in text, text
+    assert (case.folder / "log.txt").read_text() == "1234567"
+    assert list((case.folder / "sums.bin").read_bytes()) == [2 + 4 + 6, 1 + 3 + 5 + 7]
 
 
 @pytest.mark.soak

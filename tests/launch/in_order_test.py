@@ -90,3 +90,21 @@ except Exception:
 """)
     text = launch(case, "run", ["a.py"], status=2).text()
     assert "into a dict" in text.splitlines()[-1] and "exited" not in text, text
+
+
+@pytest.mark.soak
+def test_the_first_step_that_appends_to_a_list_has_its_true_length(case):
+    (case.folder / "a.py").write_text("""import torch, teson
+job, weight, seen = teson.join(), torch.zeros((), requires_grad=True), []
+optimizer = torch.optim.SGD([weight], 1)
+job.keep(weight=weight, optimizer=optimizer)
+def backward(x):
+    seen.append(x)
+    (weight * (x + 100 * (len(seen) == 2))).backward()
+for step in job.steps(range(3)):
+    job.accumulate(backward, [1, 2])
+    optimizer.step(), optimizer.zero_grad()
+print("weight", weight.item())
+""")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=["cluster.min_replicas=2"]).text()
+    assert "weight -109.0" in text, text

@@ -167,6 +167,14 @@ FILE_OPERATIONS = {
         "if step > 1:\n    os.remove(f'model-{step - 1}.pt')",
     ),
     "appending program": Part("", "os.system(f'echo {step} >>appended.txt')"),
+    "shelf": Part("", "with shelve.open('shelf.db') as shelf:\n    shelf[str(len(shelf))] = text"),
+    "descriptor": Part(
+        "descriptor = os.open('raw.log', os.O_WRONLY | os.O_CREAT | os.O_APPEND)",
+        "os.write(descriptor, text.encode())",
+    ),
+    "mapping": Part(
+        "mapped = numpy.memmap('mapped.bin', int, 'w+', shape=4)", "mapped[step % 4] += loss"
+    ),
     "read back": Part(
         "",
         "Path('rows.txt').write_text(text * 9999)\nassert len(open('rows.txt').read()) > 9999",
@@ -205,7 +213,7 @@ ITEMS = {
 }
 HEAD = f"""\
 import collections, contextlib, copy, itertools, json, os, random, shutil, sqlite3, subprocess
-import threading, time, zipfile
+import shelve, threading, time, zipfile
 from pathlib import Path
 from types import SimpleNamespace as Box
 import numpy, torch

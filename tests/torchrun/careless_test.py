@@ -158,10 +158,14 @@ def test_only_a_skipped_occasion_shows_a_forgotten_score(written, resumed, steps
 class Stopper:
     def __init__(self):
         self.lowest = None
+        self.waits = 0
 
     def note(self, loss):
         if self.lowest is None or loss < self.lowest - 0.001:
             self.lowest = loss
+            self.waits = 0
+        else:
+            self.waits += 1
 
 
 def test_scores_are_found_by_their_use_and_settings_are_left_alone():
@@ -176,7 +180,7 @@ def test_scores_are_found_by_their_use_and_settings_are_left_alone():
             peak = max(peak, -loss + 5)
             if record["least"] > loss:
                 record["least"], top = loss, loss + 1
-        return scores.read(), (stopper.lowest, record["least"], peak, top, limit)
+        return scores.read(), (stopper.lowest, stopper.waits, record["least"], peak, top, limit)
 
     saved, _ = attempt([3.0, 1.0, 2.0], limit=7.0)
-    assert attempt([4.0], 8.0, json.loads(json.dumps(saved)))[1] == (1.0, 1.0, 4.0, 0.0, 8.0)
+    assert attempt([4.0], 8.0, json.loads(json.dumps(saved)))[1] == (1.0, 2, 1.0, 4.0, 0.0, 8.0)

@@ -25,7 +25,7 @@ CHOICES = {
     "every": "6 6 4",
     "layout": "last numbered",
     "best": "none global attribute",
-    "mistake": "none none none none forgets_average forgets_schedule skips_epoch",
+    "mistake": "none none none none forgets_average forgets_schedule forgets_shadow skips_epoch",
 }
 
 
@@ -97,6 +97,7 @@ def test_a_batch_that_was_fetched_ahead_is_only_a_warning(case):
         pytest.param("mistake=skips_epoch", "step 13 has other inputs", marks=SLOW),
         pytest.param("mistake=forgets_average average=module", "of the class Net", marks=SLOW),
         pytest.param("mistake=forgets_average average=buffers", "of the class Module", marks=SOAK),
+        pytest.param("mistake=forgets_shadow", "the variable `shadow`", marks=SOAK),
         pytest.param("mistake=forgets_schedule schedule=by_epoch", "lost its count", marks=SOAK),
         pytest.param("mistake=skips_epoch noise=dropout", "step 13 has other inputs", marks=SOAK),
     ],

@@ -34,7 +34,7 @@ PYTHON = Dependency(
         "os:_Environ": "__setitem__=",
         "os": "_exit= open= rename= replace= remove= unlink= rmdir= link= symlink= truncate= "
         "mkdir= execvp= execvpe= stat= lstat= access= readlink= listdir= scandir= chmod= utime= "
-        "chown= listxattr= getxattr= setxattr= system= putenv= unsetenv=",
+        "chown= listxattr= getxattr= setxattr= system= write= putenv= unsetenv=",
         "tarfile": "bltn_open=",
         "shutil": "rmtree=",
         "http.client:HTTPResponse": "read=",

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from teson.common import file_events
+from teson.common.audit_events import on_audit_event
 from teson.common.journal import commands
 from teson.common.own_code import is_scripts_call
 from teson.common.script_copy import current_script
@@ -125,6 +126,7 @@ def _record_changes(worker: process.Process) -> None:
     select = functools.partial(recording.repeated_part, is_unshared=own.is_unshared)
     rollback.current = rollback.Rollback(run_dir, worker.settings["checkpoint.dir"], select)
     file_events.listen(rollback.current.note, wants_details=True)
+    on_audit_event("os.utime", rollback.current.note_touch)
     blocks.current = blocks.BlockJournals(run_dir, select)
     if worker.has_peers:
         file_events.listen(blocks.current.note, wants_details=True)
@@ -133,7 +135,9 @@ def _record_changes(worker: process.Process) -> None:
     own.listen()
     commands.announce_programs(is_scripts_call)
     renames = dict.fromkeys(("rename", "replace") if worker.has_peers else (), own.unguarded.rename)
-    _for_life.enter_context(intercepting(own.open_file, None, **renames))
+    _for_life.enter_context(
+        intercepting(own.open_file, None, write=recording.write_followed, **renames)
+    )
     # A replicated actor diverts its logs itself (serving/appends.py).
     if worker.has_peers and not worker.serves_calls:
         own.on_append = CommonLines(run_dir).watch

@@ -93,6 +93,8 @@ def train(ids, epoch):
     optimizer.zero_grad()
     for mean, weight in zip(average.state_dict().values(), net.parameters()):
         mean.lerp_(weight.detach(), 0.1)
+    for mean, weight in zip(shadow.values(), net.parameters()):
+        mean.lerp_(weight.detach(), 0.1)
     seen.extend(ids)
 
 
@@ -160,6 +162,8 @@ schedule = {
 }[way.schedule]()
 parts = {"net": net, "optimizer": optimizer, "average": average, "schedule": schedule}
 seen = []
+# No checkpoint has this average.
+shadow = copy.deepcopy(net.state_dict()) if way.mistake == "forgets_shadow" else {}
 best = float("inf")
 record = SimpleNamespace(least=1e9)
 if way.split == "before_load":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
+import urllib.parse
 from contextlib import suppress
 from typing import Any
 
@@ -21,9 +22,15 @@ _DELETES = re.compile(r"\b(drop|delete)\b", re.I)
 
 def path_of(database: Any, others: tuple[object, ...], options: dict[str, object]) -> str | None:
     """Takes the arguments of `sqlite3.connect`. Returns None unless a Connection can serve them."""
-    if database in ("", ":memory:") or others[3:] or options.get("uri") or "factory" in options:
+    name = os.fsdecode(database)
+    if options.get("uri") and name.startswith("file:"):
+        parts = urllib.parse.urlsplit(name)
+        if not {"mode=ro", "mode=memory"}.isdisjoint(parts.query.split("&")):
+            return None
+        name = urllib.parse.unquote(parts.path)
+    if name in ("", ":memory:") or others[3:] or "factory" in options:
         return None
-    return os.path.realpath(os.fsdecode(database))
+    return os.path.realpath(name)
 
 
 class Cursor(sqlite3.Cursor):
@@ -55,7 +62,7 @@ class Connection(sqlite3.Connection):
 
     def __init__(self, database: Any, *others: Any, **options: Any) -> None:
         super().__init__(database, *others, **options)
-        self.path = os.path.realpath(os.fsdecode(database))
+        self.path = str(path_of(database, (), {"uri": options.get("uri")}))
         self._has_written = False  # since the last flush
         self._may_have_rows = False  # that are not committed
         self._is_partly_committed = False  # whether `flush` has cut the script's transaction

@@ -46,7 +46,7 @@ def follow(stream: IO[Any]) -> bool:
 
     def write(data: bytes) -> int | None:
         if not (sys.is_finalizing() or is_muted()):
-            _announce_write(descriptor)
+            announce_write(descriptor)
         if file := reference():
             return io.FileIO.write(file, data)
         return os.write(descriptor, data)  # The garbage collector is closing the file.
@@ -56,12 +56,13 @@ def follow(stream: IO[Any]) -> bool:
     return True
 
 
-def _announce_write(descriptor: int) -> None:
+def announce_write(descriptor: int) -> None:
     with suppress(OSError):
         status = os.fstat(descriptor)
         is_appending = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
         offset = status.st_size if is_appending else os.lseek(descriptor, 0, os.SEEK_CUR)
-        if not status.st_nlink or (descriptor in _sizes and offset >= _sizes[descriptor]):
+        is_file = stat.S_ISREG(status.st_mode) and status.st_nlink and descriptor > 2
+        if not is_file or (descriptor in _sizes and offset >= _sizes[descriptor]):
             return
         appends = offset >= status.st_size
         _sizes[descriptor] = status.st_size if appends else 0

@@ -42,7 +42,7 @@ class Results:
             # A program may still add files, since it may have to set a new host up.
             confinement = programs.Confinement(self._beside_results, landlock.Access.ADD)
             self._protection.enter_context(programs.confined(confinement))
-        file_events.listen(self._note)
+        file_events.listen(self.note)
 
     def checksums(self) -> dict[str, int | None]:
         """Returns checksums of the script's files, which `private_copies.publish` needs later."""
@@ -59,7 +59,7 @@ class Results:
         for path in list(self._written):
             self._add(path)
 
-    def _note(self, event: file_events.FileEvent) -> None:
+    def note(self, event: file_events.FileEvent) -> None:
         """Lists a file when it is first changed, and again when it is first overwritten."""
         if is_own_entry(event.path, str(self._run_dir)):
             return
@@ -86,7 +86,7 @@ class Results:
 
     def _is_rewritten(self, path: str) -> bool:
         """Whether the run has overwritten its own version of this file."""
-        # `_note` is not called for a diverted write, so the write is noted here.
+        # `note` is not called for a diverted write, so the write is noted here.
         self._touched[path] = None
         entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
         return self._list.exists() and entry in self._list.read_bytes()

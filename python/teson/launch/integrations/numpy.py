@@ -7,10 +7,12 @@ import os
 from typing import Any
 
 from teson.common.file_events import muted
+from teson.common.own_code import is_scripts_call
 from teson.launch.compat import NUMPY, Original
 from teson.launch.files import mappings, private_copies
 from teson.launch.files.one_writer import writer
 from teson.launch.files.repeats import is_spared
+from teson.launch.runtime.journals import rollback
 
 
 def adapt() -> None:
@@ -29,6 +31,7 @@ def adapt() -> None:
             else:
                 keywords["mode"] = "c"
         array = original(cls, filename, *others, **keywords)
+        _follow(array)
         if "+" in array.mode and is_spared(array.filename):
             mappings.detached[id(array)] = array
             # With mode "w+" or a private copy, NumPy's `open` has already been diverted to another
@@ -36,6 +39,11 @@ def adapt() -> None:
             if array.mode == "r+" and not private_copies.find(array.filename):
                 mappings.remap(array, mmap.MAP_PRIVATE)
         return array
+
+
+def _follow(array: Any) -> None:
+    if "+" in array.mode and array.filename and rollback.current and is_scripts_call():
+        rollback.current.follow_mapping(array)
 
 
 def _is_update(others: tuple[object, ...], keywords: dict[str, object]) -> bool:
@@ -59,4 +67,5 @@ def _map_on_follower(
         array = original(cls, filename, *others, **keywords)
     if "+" in array.mode:
         role.attach_later(array)
+        _follow(array)
     return array

@@ -64,6 +64,8 @@ class _Connection(connections.Connection):
             if not file:
                 self.backup(self._private)
             self._private.isolation_level = self.isolation_level
+            if hasattr(self, "autocommit"):  # since Python 3.12
+                self._private.autocommit = self.autocommit
             for define in self._definitions:
                 define(self._private)
         return self._private

@@ -580,6 +580,11 @@ class SideEffects:
         # A trial must compare the items in order with the same items alone.
         has_own_batches = any(self.workers.of_shards(has_unrepeatable_data()))
         own = self._changes_alone(observe, count) if has_own_batches else []
+        # The round's items have not had the true length of a list that is about to be learnt.
+        lists = (x for x in places if x[1] == WHOLE and self._is_tally(x, self.findings.rules))
+        is_new = any(self._labels[each] not in self._tallies.known for each in lists)
+        if any(self.workers.of_shards(is_new)) and self._differ_alone(observe, results):
+            self._doubts.append({})
         rules = self.findings.rules.copy()
         unmerged = {}
         for place in self._by_item.keys() & places:

@@ -2,28 +2,26 @@
 
 Many checkpoints lack that score. A restart would then take its first validation for the best one,
 and overwrite a better model. Such a variable is known by its use, as in `if loss < best: best =
-loss` or `best = max(best, accuracy)`.
+loss` or `best = max(best, accuracy)`. The counters that such an `if` sets, as for early stopping,
+go with the score.
 """
 
 from __future__ import annotations
 
 import argparse
 import ast
-import ctypes
 import functools
-import inspect
 import linecache
 import sys
-import traceback
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from teson.common.file_events import muted
 from teson.common.own_code import is_user_file
+from teson.torchrun.restart import variables
 
 Scores = dict[str, tuple[float | None, float]]  # each variable's first and present value
-_COPIES_LOCALS = sys.version_info < (3, 13)  # in `f_locals`
 _ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
@@ -40,9 +38,9 @@ class BestScores:
         for key, holder, name, _ in _variables():
             value = holder[name]
             first = self._first.setdefault(key, value)
-            if isinstance(value, float) and value != first:
+            if value is not None and value != first:
                 scores[key] = first, value
-        return scores
+        return scores if any(isinstance(value, float) for _, value in scores.values()) else {}
 
     def restore(self, scores: Scores) -> None:
         """Changes only a variable that has its first value, or one from the way to the best."""
@@ -56,29 +54,23 @@ class BestScores:
             is_between = None not in (first, now) and (now < best) == (now > first)
             if now == first or is_between:
                 holder[name] = best
-                if _COPIES_LOCALS:
-                    ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+                variables.apply(frame)
 
 
 def _variables() -> Iterator[tuple[str, Any, str, types.FrameType]]:
     """Yields each score's key, the mapping that holds it, its name there, and the frame."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if not is_user_file(frame.f_code.co_filename):
-            continue
+    for frame, own in variables.of_script():
         names = _tracked_in(frame.f_code.co_filename)
-        variables = frame.f_locals
-        holders = [("", variables, names)]
-        for variable, value in list(variables.items()):
+        holders = [("", own, names)]
+        for variable, value in list(own.items()):
             if type(value) is dict:
                 holders.append((variable, value, names))
-            elif (own := _tracked_by(type(value))) is not None:
-                holders.append((variable, getattr(value, "__dict__", {}), names | own))
+            elif (more := _tracked_by(type(value))) is not None:
+                holders.append((variable, getattr(value, "__dict__", {}), names | more))
         for variable, holder, wanted in holders:
             for name in wanted:
                 if name in holder and isinstance(holder[name], int | float | None):
                     yield f"{frame.f_code.co_name} {variable} {name}", holder, name, frame
-        if _COPIES_LOCALS and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            variables.clear()  # The copy would keep the last step's tensors alive.
 
 
 @functools.lru_cache(maxsize=1024)
@@ -100,17 +92,24 @@ def _tracked_in(file: str) -> frozenset[str]:
         return frozenset()
     tests = (x for x in nodes if isinstance(x, ast.Compare) and isinstance(x.ops[0], _ORDERINGS))
     compared = [_parts(test) for test in tests]
-    names = set()
+    targets = set()
     for target, value in _assignments(nodes):
         pair = {ast.unparse(target), ast.unparse(value)}
         is_extreme = isinstance(value, ast.Call) and ast.unparse(value.func) in ("min", "max")
         if any(pair <= each for each in compared) or (is_extreme and pair <= _parts(value)):
-            key = target.slice if isinstance(target, ast.Subscript) else target
-            names.add(getattr(key, "id", None) or getattr(key, "attr", getattr(key, "value", "")))
+            targets.add(target)
+    for branch in (x for x in nodes if isinstance(x, ast.If)):
+        own = [*branch.body, *branch.orelse]
+        if not targets.isdisjoint(target for target, _ in _assignments(own)):
+            targets.update(
+                x for x, y in _assignments(own) if isinstance(y, ast.Constant | ast.Name)
+            )
+    keys = (each.slice if isinstance(each, ast.Subscript) else each for each in targets)
+    names = (getattr(x, "id", None) or getattr(x, "attr", getattr(x, "value", "")) for x in keys)
     return frozenset(name for name in names if isinstance(name, str))
 
 
-def _assignments(nodes: list[ast.AST]) -> Iterator[tuple[ast.expr, ast.expr]]:
+def _assignments(nodes: Iterable[ast.AST]) -> Iterator[tuple[ast.expr, ast.expr]]:
     for node in nodes:
         if not isinstance(node, ast.Assign):
             continue

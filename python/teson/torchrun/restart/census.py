@@ -8,6 +8,7 @@ from typing import Any, TypedDict
 
 from teson.common.dependency import Original
 from teson.torchrun import patches, sampling
+from teson.torchrun.restart import variables
 
 _instances = weakref.WeakValueDictionary[int, Any]()  # by id, since a module may define __eq__
 
@@ -56,13 +57,38 @@ def take_census() -> Census:
     return Census(modules=modules, schedule=max(counts, default=0))
 
 
+def tensors_in_variables() -> dict[str, int]:
+    """Returns a digest of each dict or list of weights in the script's variables, as of an EMA."""
+    import torch
+
+    digests = {}
+    for frame, own in variables.of_script():
+        for name, value in list(own.items()):
+            if isinstance(value, dict | list):
+                parts = value.values() if isinstance(value, dict) else value
+                if parts and all(isinstance(each, torch.Tensor) for each in parts):
+                    tensors = list(sampling.local_shards(list(parts)))
+                    if _are_like_weights(tensors):
+                        key = f"`{name}` in {frame.f_code.co_name}"
+                        digests[key] = sampling.digest(sampling.sample(tensors))
+    return digests
+
+
+def _are_like_weights(tensors: list[Any]) -> bool:
+    """A batch or a list of losses has other shapes than the modules' parameters."""
+    modules = (x for x in list(_instances.values()) if hasattr(x, "parameters"))
+    parameters = [each for module in modules for each in module.parameters(recurse=False)]
+    shapes = {each.shape for each in sampling.local_shards(parameters)}
+    return len(shapes.intersection(each.shape for each in tensors)) > 1
+
+
 def lost_module(earlier: list[Census], now: Census) -> str:
-    """Returns the class of a module that is as in none of the `earlier` censuses, or "".
+    """Names a module that is as in none of the `earlier` censuses, or "".
 
     A module that exists only on one side, such as a copy that was made for the save, is no loss.
     """
     for kind, digests in now["modules"].items():
         saved = (Counter(each["modules"].get(kind, [])) for each in earlier)
         if all(each - Counter(digests) and Counter(digests) - each for each in saved):
-            return kind.split()[0]
+            return f"a module of the class {kind.split()[0]}"
     return ""

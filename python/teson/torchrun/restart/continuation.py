@@ -46,6 +46,7 @@ class Record:
     # If this is empty, the run has ended with its save, and has not shown how it would go on.
     places: dict[str, States] = field(default_factory=dict)
     censuses: list[census.Census] = field(default_factory=list)  # at the save, and at the next call
+    tensors: dict[str, int] = field(default_factory=dict)  # those that the training has changed
     scores: Scores = field(default_factory=dict)
 
 
@@ -66,6 +67,7 @@ class Continuation:
         self._saved_steps: set[int] = set()
         self._stored: dict[int, Record] = {}  # by their weights, oldest first
         self._is_restart = link.verdict == Verdict.PENDING and not link.job.past["was_completed"]
+        self._first_tensors: dict[str, int] | None = None
         self._is_compared = False
         self._has_called_model = False
         link.on_save = self._on_save
@@ -122,6 +124,12 @@ class Continuation:
             record.at_load = generators.differing(record.at_load, states)
             if record.censuses and self._step in self._saved_steps:
                 record.censuses.append(census.take_census())
+            if self._first_tensors is None and self._link.rank == 0:
+                self._first_tensors = census.tensors_in_variables()
+            elif record.censuses and self._first_tensors:
+                now = census.tensors_in_variables()
+                first = self._first_tensors
+                record.tensors = {x: now[x] for x in now if first.get(x, now[x]) != now[x]}
         self._store_if_saved(self._step)
 
     def _note_for_load(self) -> None:
@@ -148,6 +156,9 @@ class Continuation:
             gc.collect()
             now = census.take_census()
             report.lost_module = census.lost_module(earlier.censuses, now)
+            for name, digest in census.tensors_in_variables().items():
+                if earlier.tensors.get(name, digest) != digest:
+                    report.lost_module = report.lost_module or f"the variable {name}"
             report.has_lost_schedule = now["schedule"] < earlier.censuses[-1]["schedule"]
         self._link.send(report)
 

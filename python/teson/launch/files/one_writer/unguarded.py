@@ -25,12 +25,14 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from teson.common.file_events import muted
+from teson.common.file_events import Change, FileEvent, muted
 from teson.common.journal.open_files import raw_file_of
 from teson.launch.compat import Original
 from teson.launch.runtime.call_site import script_location
 from teson.launch.runtime.journals import lost_writes
 from teson.launch.runtime.journals.unfinished import call_at_close
+
+from .. import results
 
 _POLL_SECONDS = 0.005
 _CLAIMS_MAX = 1024  # A worker that is more writes behind repeats them, after their owner.
@@ -131,7 +133,7 @@ class UnguardedWrites:
                     write(discard)
             own.wait(_Byte.WRITING)
             if self._is_sharded or own.has_other_owner():
-                return
+                return _note_result(path)
         try:
             write(None)
         except BaseException:
@@ -153,6 +155,7 @@ class UnguardedWrites:
             return stream
         with muted(), tempfile.TemporaryFile() as nameless:
             stream = open_file(opener=lambda *_: os.dup(nameless.fileno()))
+        _note_result(path)
         self._attachments[own] = _discard_writes(raw_file_of(stream), path)
         call_at_close(stream, partial(self._await, own))
         return stream
@@ -207,6 +210,13 @@ class UnguardedWrites:
             self._writes[0].end()
             self._writes.popleft().unlock(*_Byte)
         return write
+
+
+@muted()
+def _note_result(path: str) -> None:
+    """A restart must know of every write of the script, whichever worker has made it."""
+    if results.current:
+        results.current.note(FileEvent(Change.WRITE, path))
 
 
 def _discard_writes(raw: Any, path: str) -> Callable[[], None]:

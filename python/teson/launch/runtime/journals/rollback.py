@@ -7,10 +7,13 @@ has left a file, so that a file with other writers is never taken back.
 
 from __future__ import annotations
 
+import os
 import re
+import weakref
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from teson.common.file_events import Change, FileEvent, muted
 from teson.common.journal import open_files
@@ -40,6 +43,8 @@ class Rollback:
         self._given: set[str] = set()  # the paths in the command line of a running program
         self._restored: Path | None = None  # the note that one worker has restored the files
         self.is_recording = False
+        self._arrays = weakref.WeakValueDictionary[int, Any]()  # writable mappings, by id
+        self._mapped_at: dict[str, str] = {}  # the stamp of each one's file as it was mapped
 
     def go_live(self, rounds: int, step: int) -> None:
         """The script has reached the state of so many rounds. The first worker restores the files.
@@ -50,6 +55,7 @@ class Rollback:
             forbid_use(notes.agree("rollback", restore, per_session=True))
             self._restored = notes.path_of("rollback", per_session=True)
         self.is_recording = True
+        self._keep_mapped()
 
     def end_step(self) -> None:
         if self._restored:
@@ -64,6 +70,31 @@ class Rollback:
             write_json(self._root / str(rounds) / "step", step, is_shared=True)
             write_json(self._latest, rounds, is_shared=True)
             self._thin_out()
+            self._keep_mapped()
+
+    def follow_mapping(self, array: Any) -> None:
+        """Takes a writable `numpy.memmap`, whose writes raise no event."""
+        self._arrays[id(array)] = array
+        path = os.path.realpath(array.filename)
+        self._mapped_at.setdefault(path, "" if array.mode == "w+" else stamp_of(path))
+
+    def _mapped(self) -> set[str]:
+        return {os.path.realpath(array.filename) for array in self._arrays.values()}
+
+    @muted()
+    def _keep_mapped(self) -> None:
+        """A file that the script has never changed may be a data set, which must not be copied."""
+        for path in self._mapped() if self.is_recording else ():
+            is_changed = stamp_of(path) != self._mapped_at[path]
+            with suppress(OSError):
+                self._stamp_file(path).unlink(missing_ok=True)
+                self._keep(FileEvent(Change.AMEND if is_changed else Change.UNKNOWN, path))
+
+    def _keep(self, event: FileEvent) -> None:
+        folder = self._root / self._latest.read_text().strip()
+        if folder != self._journal.folder:
+            self._journal = Journal(folder)
+        self._journal.keep(event)
 
     def _thin_out(self) -> None:
         """Leaves one journal for each checkpoint, and so one version of each file."""
@@ -96,10 +127,7 @@ class Rollback:
             return
         with suppress(OSError):  # The script's write must not fail either.
             if self.is_recording:
-                folder = self._root / self._latest.read_text().strip()
-                if folder != self._journal.folder:
-                    self._journal = Journal(folder)
-                self._journal.keep(part)
+                self._keep(part)
             for path in filter(None, (part.path, part.source)):
                 is_own = path in self._unstamped or path in self._given
                 if not is_own and self._has_other_writers(path):
@@ -114,6 +142,14 @@ class Rollback:
                     if self.is_recording:
                         self._unstamped.add(path)
 
+    def note_touch(self, file: Any, *_: object) -> None:
+        """`os.utime` is about to change a stamp, as `shelve` does at each open."""
+        with muted(), suppress(OSError, TypeError):
+            path = os.path.realpath(os.fsdecode(file))
+            if self._stamp_file(path).exists() and not self._has_other_writers(path):
+                self._stamp_file(path).unlink()
+                self._unstamped.add(path)
+
     def stamp(self) -> None:
         """Records how this process has left its files. Call it before any wait for the others."""
         open_files.flush()
@@ -125,6 +161,7 @@ class Rollback:
 
     @muted()
     def _stamp(self, paths: set[str]) -> None:
+        paths -= self._mapped()  # They change unseen, so a stamp would suggest another writer.
         while paths:
             path = paths.pop()
             with suppress(OSError):

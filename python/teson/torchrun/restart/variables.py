@@ -1,0 +1,31 @@
+"""Reads and sets the variables of the script's running functions."""
+
+from __future__ import annotations
+
+import ctypes
+import inspect
+import sys
+import traceback
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from teson.common.own_code import is_user_file
+
+_COPIES_LOCALS = sys.version_info < (3, 13)  # in `f_locals`
+
+
+def of_script() -> Iterator[tuple[FrameType, Any]]:
+    """Yields each of the script's frames on the stack, with its variables by name."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if is_user_file(frame.f_code.co_filename):
+            variables = frame.f_locals
+            yield frame, variables
+            if _COPIES_LOCALS and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+                variables.clear()  # The copy would keep the last step's tensors alive.
+
+
+def apply(frame: FrameType) -> None:
+    """Lets a change of the variables that `of_script` has just yielded reach their function."""
+    if _COPIES_LOCALS:
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)

@@ -278,21 +278,6 @@ def test_a_file_that_is_saved_in_an_exceptions_handler_is_not_taken_back(workers
     assert Path("emergency.txt").read_text() == "complete"
 
 
-def test_only_the_files_of_native_code_are_named(workers, monkeypatch):
-    monkeypatch.setattr("teson.launch.files.landlock.version", lambda: 0)
-    main, _ = workers
-    with main.leading():
-        for block in BLOCKS[:4]:
-            start_afresh(Path(block.__name__).absolute())
-            block("main")
-    assert not main.warnings
-    with main.leading():
-        os.mkdir("new")
-        subprocess.run("echo >a; echo >new/b; echo >c; rm c", shell=True, check=True)
-        os.rename("new", "renamed")
-    assert [Path(each.split("'")[1]).name for each in main.warnings] == ["a", "b"]
-
-
 def test_a_log_that_stays_open_gets_the_lines_of_each_leader(workers):
     _, follower = workers
     with follower.following():

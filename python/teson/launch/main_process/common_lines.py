@@ -49,7 +49,7 @@ class CommonLines:
                 appends.current.forget(path)
                 stream.reconfigure(write_through=True)
                 buffer = weakref.ref(stream.buffer)
-                vars(stream.buffer)["write"] = partial(self._write, buffer, path)
+                stream.buffer.__dict__["write"] = partial(self._write, buffer, path)
 
     def _write(self, reference: Callable[[], Any], path: str, data: bytes) -> object:
         buffer = reference()

@@ -45,19 +45,21 @@ def repeated(runner: StepRunner | None, is_main: bool, others_wait: bool) -> Ite
             yield
 
 
-def in_turn(is_main: bool) -> AbstractContextManager[None]:
+@contextmanager
+def in_turn() -> Iterator[None]:
     """Surrounds a block that the other workers wait for, and may repeat afterwards."""
-    if not (writer.current and process.worker().has_peers):
-        return nullcontext()
-    undiverted = writer.current.undiverted
-    return undiverted.going_first() if is_main else undiverted.repeating()
+    own = writer.current if process.worker().has_peers else None
+    with own.undiverted.watching() if own else nullcontext():
+        yield
+    if own:
+        own.undiverted.share_folders()
 
 
 def everywhere(runner: StepRunner) -> AbstractContextManager[None] | None:
     """Returns a context for a block in which all workers may call the job, if it needs one."""
     own = _writer_for(runner)
     if not own and writer.current and process.worker().has_peers:
-        return writer.current.undiverted.without_leader()
+        return writer.current.undiverted.watching(confines_programs=False)
     if not own or own.is_in_block:
         return None
     if turns.leads(runner):

@@ -315,7 +315,7 @@ def _enter(
             _explain(frame, block.reason, place)
 
     if others_wait and (is_main or is_repeated):
-        stack.enter_context(files.in_turn(is_main))
+        stack.enter_context(files.in_turn())
     watch = None
     if part == turns.Turn.AFTER_ERROR:
         stack.enter_context(turns.after_error(runner))

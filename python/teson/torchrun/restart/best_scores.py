@@ -63,9 +63,10 @@ def _variables() -> Iterator[tuple[str, Any, str, types.FrameType]]:
         names = _tracked_in(frame.f_code.co_filename)
         holders = [("", own, names)]
         for variable, value in list(own.items()):
-            if type(value) is dict:
+            cls: type = type(value)
+            if cls is dict:
                 holders.append((variable, value, names))
-            elif (more := _tracked_by(type(value))) is not None:
+            elif (more := _tracked_by(cls)) is not None:
                 holders.append((variable, getattr(value, "__dict__", {}), names | more))
         for variable, holder, wanted in holders:
             for name in wanted:

@@ -7,6 +7,7 @@ may be another job, and the file gets only a warning.
 
 from __future__ import annotations
 
+import enum
 import itertools
 import os
 import uuid
@@ -32,23 +33,12 @@ _NOTED_MAX = 16  # files of one block
 _WARNINGS_MAX = 3  # There may be a new file in every step.
 
 
-class _SharedList:
-    """A list of paths in the run's folder, which all workers read."""
+class _Block(enum.Enum):
+    """Whose files may have several writers."""
 
-    def __init__(self, run_dir: str, name: str) -> None:
-        self._file = Path(run_dir, "session_notes", name).absolute()
-
-    @muted()
-    def add(self, paths: list[str]) -> None:
-        if new := set(paths).difference(self.read()):
-            with suppress(OSError), self._file.open("ab") as file:
-                file.write(b"".join(os.fsencode(each) + b"\0" for each in sorted(new)))
-
-    @muted()
-    def read(self) -> list[str]:
-        with suppress(OSError):
-            return list(map(os.fsdecode, self._file.read_bytes().split(b"\0")[:-1]))
-        return []
+    NONE = enum.auto()
+    NATIVE_CODE = enum.auto()  # Only the main process's programs can write.
+    PROGRAMS_TOO = enum.auto()
 
 
 class UndivertedWrites:
@@ -57,9 +47,9 @@ class UndivertedWrites:
     def __init__(
         self, run_dir: str, unshared: UnsharedPaths, warn: Callable[[Notice], None], workers: int
     ) -> None:
-        # A main process that goes first lists these paths for the other workers.
-        self._first_files = _SharedList(run_dir, "files_of_native_code")
-        self._first_folders = _SharedList(run_dir, "folders_of_the_script")
+        # A main process that goes first lists its folders, which the others may never touch.
+        self._list = Path(run_dir, "session_notes", "folders_of_the_script").absolute()
+        self._listed: set[str] = set()
         self._unshared = unshared
         self._warn = warn
         self._workers = workers
@@ -67,8 +57,7 @@ class UndivertedWrites:
         self._written: WrittenFiles | None = None  # until the first block
         self._folders: dict[str, bool] = {}  # whether each folder is watched yet
         self.known: set[str] = set()  # the files that Python has written, or that were named
-        # Each running block has a function that takes its files. The innermost block is last.
-        self._reports: list[Callable[[str], None] | None] = []  # None ignores all files.
+        self._blocks: list[_Block] = []  # The innermost is last.
         self.rounds = 0
         self._new_folders: set[str] = set()  # those that the running blocks have made
         self._scanned: set[str] = set()  # the files that were found in these folders
@@ -79,56 +68,46 @@ class UndivertedWrites:
         folder = event.path if is_folder else os.path.dirname(event.path)
         if folder not in self._folders and len(self._folders) < _FOLDERS_MAX and is_scripts_call():
             self._folders[folder] = False
-            if self._reports and os.path.exists(folder):
+            if self._blocks and os.path.exists(folder):
                 self._watch_folders()
         self.known.add(event.path)
-        if not self._reports:
+        if not self._blocks:
             return
         if is_folder and not os.path.exists(folder) and is_scripts_call():
             self._new_folders.add(folder)
         elif event.change == Change.REPLACE:
-            # Only the main process's own finding counts once the file has another name.
-            if self._reports[-1] == self._name_file:
-                self._report_written()
             moved = map(str, files_in(event.source))
             self.known.update(event.path + each.removeprefix(event.source) for each in moved)
 
-    def leading(self) -> AbstractContextManager[None]:
-        """Surrounds a block on the main process, while the others run it too or wait."""
-        return self._watching(self._name_file)
-
-    def following(self) -> AbstractContextManager[None]:
-        """Surrounds a block on another worker."""
-        return self._watching(lambda _: None)
+    def watching(self, confines_programs: bool = True) -> AbstractContextManager[None]:
+        """Surrounds a block that several workers run."""
+        is_confined = confines_programs and landlock.version()
+        return self._watching(_Block.NATIVE_CODE if is_confined else _Block.PROGRAMS_TOO)
 
     def ignoring(self) -> AbstractContextManager[None]:
         """Surrounds a part of a block whose files have a single writer."""
-        return self._watching(None) if self._reports else nullcontext()
+        return self._watching(_Block.NONE) if self._blocks else nullcontext()
 
-    @contextmanager
-    def going_first(self) -> Iterator[None]:
-        """Surrounds a block on the main process, which the others may be `repeating` afterwards."""
-        with self._watching(lambda path: self._first_files.add([path])):
-            yield
-        self._first_folders.add(list(self._folders))  # The others may never touch these.
-
-    @contextmanager
-    def repeating(self) -> Iterator[None]:
-        """Names the files of a main process that was `going_first`, if the block rewrites them."""
-        versions = {path: _version_of(path) for path in self._first_files.read()}
-        with self.following():
-            yield
-        for path, version in versions.items():
-            if _version_of(path) not in (version, None):
-                self._name_once(path)
-
-    def without_leader(self) -> AbstractContextManager[None]:
-        """Surrounds a block that each worker runs in its own time. Names what all have found."""
-        return self._watching(self._count_witness)
+    @muted()
+    def share_folders(self) -> None:
+        with suppress(OSError), self._list.open("ab") as file:
+            file.write(
+                b"".join(os.fsencode(x) + b"\0" for x in self._folders.keys() - self._listed)
+            )
+        self._listed.update(self._folders)
 
     def _count_witness(self, path: str) -> None:
-        if self._join(("witnesses", path)) >= self._workers:
-            self._name_once(path)
+        """A notice without a writer counts only if all workers have got it within their blocks."""
+        if self._join(("witnesses", path, self.rounds)) == self._workers:
+            self.known.add(path)
+            self._warnings += 1
+            if self._warnings <= _WARNINGS_MAX:
+                text = (
+                    f"native code or another program has written '{path}' during a guarded "
+                    "block that all workers run. If the block has caused that, every worker "
+                    "has written the file, which may be damaged. Write it in job.once()"
+                )
+                notes.agree(text, lambda: self._warn(NotChecked(text)), per_session=True)
 
     def _count_writer(self, path: str) -> None:
         """A file with a name of this worker's own has no other writer."""
@@ -150,21 +129,23 @@ class UndivertedWrites:
         return len(os.listdir(group))
 
     @contextmanager
-    def _watching(self, report: Callable[[str], None] | None) -> Iterator[None]:
+    def _watching(self, block: _Block) -> Iterator[None]:
         written = self._written = self._written or WrittenFiles()
-        for folder in (os.getcwd(), *self._first_folders.read()[:_FOLDERS_MAX]):
+        with muted(), suppress(OSError):
+            self._listed.update(map(os.fsdecode, self._list.read_bytes().split(b"\0")[:-1]))
+        for folder in (os.getcwd(), *sorted(self._listed)[:_FOLDERS_MAX]):
             self._folders.setdefault(folder, False)
         self._watch_folders()
-        if self._reports:
+        if self._blocks:
             self._report_written()
         written.take()
-        self._reports.append(report)
+        self._blocks.append(block)
         try:
             yield
             self._report_written()
         finally:
-            self._reports.pop()
-            if not self._reports:
+            self._blocks.pop()
+            if not self._blocks:
                 self._new_folders.clear()
                 self._scanned.clear()
 
@@ -182,42 +163,17 @@ class UndivertedWrites:
         unwatched = set(itertools.islice(files, _SCANNED_MAX)) - self._scanned
         self._scanned |= unwatched
         paths = dict.fromkeys(unwatched) | self._written.take()
-        if not (report := self._reports[-1]):
+        if self._blocks[-1] == _Block.NONE:
             return
         for path in itertools.islice(filter(self._is_undiverted, sorted(paths)), _NOTED_MAX):
             with suppress(OSError):  # The script must not fail for want of a note.
                 if paths[path]:
                     self._count_writer(path)
-                elif paths[path] is None or report == self._count_witness or not landlock.version():
-                    report(path)  # Otherwise only the main process's programs can write.
+                elif paths[path] is None or self._blocks[-1] == _Block.PROGRAMS_TOO:
+                    self._count_witness(path)
 
     def _is_undiverted(self, path: str) -> bool:
         if path in self.known or path.rpartition("-")[0] in databases.connected:
             return False
         # A library that writes under a temporary name and renames leaves a whole file.
         return os.path.isfile(path) and not os.path.islink(path) and path not in self._unshared
-
-    @muted()
-    def _name_once(self, path: str) -> None:
-        """Names a file that other workers find too."""
-        notes.agree(("undiverted", path), lambda: self._name_file(path), per_session=True)
-
-    def _name_file(self, path: str) -> None:
-        self.known.add(path)
-        self._warnings += 1
-        if self._warnings <= _WARNINGS_MAX:
-            self._warn(
-                NotChecked(
-                    f"native code or another program has written '{path}' during a guarded "
-                    "block that all workers run. If the block has caused that, every worker "
-                    "has written the file, which may be damaged. Write it in job.once()"
-                )
-            )
-
-
-@muted()
-def _version_of(path: str) -> tuple[int, int] | None:
-    with suppress(OSError):
-        status = os.stat(path)
-        return status.st_mtime_ns, status.st_size
-    return None

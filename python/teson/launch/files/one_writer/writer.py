@@ -94,7 +94,7 @@ class Writer:
         """Surrounds a block on the main process. `is_repeated`: the other workers run it too."""
         with self._outermost() as stack:
             if stack and is_repeated and self._has_peers:
-                stack.enter_context(self.undiverted.leading())
+                stack.enter_context(self.undiverted.watching())
             is_unawaited = stack and timing == Timing.TOGETHER
             with self._noting_writes(is_repeated) if is_unawaited else nullcontext():
                 yield
@@ -111,7 +111,7 @@ class Writer:
                 stack.enter_context(self.confining(lambda: self._diversion.is_active))
                 stack.callback(self._divert, False)
                 self._divert(True)
-                stack.enter_context(self.undiverted.following())
+                stack.enter_context(self.undiverted.watching())
             yield
 
     def confining(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import zipfile
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -77,15 +76,4 @@ def damaged() -> list[str]:
     for note in _running_saves().glob("*"):
         with suppress(OSError):
             paths.add(os.fsdecode(note.read_bytes()).partition("\0")[0])
-    return [os.path.relpath(path) for path in sorted(paths & _written) if _may_be_damaged(path)]
-
-
-def _may_be_damaged(path: str) -> bool:
-    """Only a ZIP archive, as `torch.save` writes one, can prove that it is whole."""
-    try:
-        with zipfile.ZipFile(path) as archive:
-            return archive.testzip() is not None
-    except zipfile.BadZipFile:
-        return True
-    except OSError:  # The script has removed the file since.
-        return False
+    return [os.path.relpath(path) for path in sorted(paths & _written) if os.path.exists(path)]

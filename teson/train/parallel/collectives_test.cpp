@@ -299,7 +299,7 @@ TEST_F(DeviceCollectives, arrays_with_one_owner_are_reduced_along_the_lane_tree_
         data[root] = lanes_sum(ranks.rank(), 1, lengths[root]);
         all.push_back({data[root], static_cast<int>(root)});
       }
-      Floats scratch(1600);
+      Floats scratch(2048);
       EXPECT_TRUE(reduce(transport, *arrays_, mesh, all, scratch));
       EXPECT_TRUE(broadcast(transport, mesh, all));
       for (const Floats& each : data)
@@ -330,7 +330,7 @@ TEST_F(DeviceCollectives, a_broadcast_enters_each_node_once_and_through_all_its_
 
 TEST_F(DeviceCollectives, balanced_owners_load_all_network_cards_equally) {
   constexpr int size = 8;
-  constexpr std::size_t length = 1024;
+  constexpr std::size_t length = rooted_alignment * 8 * 3 * 7;  // equal pieces in each layout
   for (const int per_node : {1, 2, 4}) {
     comm::test::TestGroup(size).run(1, [&](comm::Communicator& ranks) {
       const ShardMesh mesh{ranks.rank(), size, per_node};
@@ -342,7 +342,7 @@ TEST_F(DeviceCollectives, balanced_owners_load_all_network_cards_equally) {
           received += peer / per_node == mesh.rank / per_node ? 0 : data.size();
         return Result<void>();
       });
-      Floats data(size * length), scratch(data.size());
+      Floats data(size * length), scratch(3 * data.size());
       std::vector<RootedArray> all;
       for (int root = 0; root < size; ++root)
         all.push_back({std::span(data).subspan(all.size() * length, length), root});
@@ -353,10 +353,54 @@ TEST_F(DeviceCollectives, balanced_owners_load_all_network_cards_equally) {
       EXPECT_EQ(std::exchange(sent, 0), foreign);
       EXPECT_EQ(std::exchange(received, 0), foreign);
       EXPECT_TRUE(reduce(transport, *arrays_, mesh, all, scratch));
-      EXPECT_EQ(sent, foreign + foreign / nodes);
+      EXPECT_EQ(sent, foreign + foreign / (nodes > 2 ? nodes - 1 : nodes));
       EXPECT_EQ(received, sent);
       EXPECT_TRUE(ranks.barrier().wait());
     });
+  }
+}
+
+// The elements through the busiest link and direction, for two MLP matrices of Llama 3 8B whose
+// owners are neighbours. With several nodes, only the network counts.
+double busiest_link(int size, int per_node, bool reduces) {
+  struct Counting final : Transport {
+    std::string name() const override { return "counting"; }
+    Result<void> wait() override { return {}; }
+    Result<void> run(const Exchange& exchange) override {
+      for (const auto& [data, peer] : exchange.sends)
+        sent += counts(peer) ? data.size() : 0;
+      for (const auto& [data, peer] : exchange.receives)
+        received += counts(peer) ? data.size() : 0;
+      return {};
+    }
+    bool counts(int peer) const {
+      return mesh.per_node == mesh.size || peer / mesh.per_node != mesh.rank / mesh.per_node;
+    }
+    ShardMesh mesh;
+    std::size_t sent = 0, received = 0;
+  };
+  constexpr std::size_t matrix = std::size_t{14336} * 4096, scratch = 32 << 20;
+  CountedAdds arrays;
+  const Array memory = arrays.allocate(2 * matrix + scratch);
+  const std::vector<RootedArray> all{{{memory.get(), matrix}, 2},
+                                     {{memory.get() + matrix, matrix}, 3}};
+  std::size_t most = 0;
+  for (int rank = 0; rank < size; ++rank) {
+    Counting transport;
+    transport.mesh = {rank, size, per_node};
+    EXPECT_TRUE(reduces ? reduce(transport, arrays, transport.mesh, all,
+                                 {memory.get() + 2 * matrix, scratch})
+                        : broadcast(transport, transport.mesh, all));
+    most = std::max({most, transport.sent, transport.received});
+  }
+  return static_cast<double>(most) / static_cast<double>(2 * matrix);
+}
+
+// A ring of n ranks sends (n - 1) / n of the array over each link, or over a node's eight cards.
+TEST(RootedCollectives, two_owners_load_the_busiest_link_about_as_a_ring_does) {
+  for (const bool reduces : {false, true}) {
+    EXPECT_LT(busiest_link(8, 8, reduces), 1.15 * 7 / 8) << reduces;
+    EXPECT_LT(busiest_link(64, 8, reduces), 1.02 * 63 / 64 / 8) << reduces;
   }
 }
 

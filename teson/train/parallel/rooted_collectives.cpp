@@ -1,6 +1,7 @@
 #include "teson/train/parallel/rooted_collectives.h"
 
 #include <algorithm>
+#include <functional>
 #include <utility>
 #include <vector>
 
@@ -10,48 +11,55 @@
 namespace teson::train {
 namespace {
 
-// This rank and its peers, either within its node or along its rail. Each has a piece of an array.
+// Smaller batches would fill the pipeline sooner, but each one costs the host a launch.
+constexpr std::size_t broadcast_elements_max = std::size_t{16} << 20;
+
+using Batch = std::vector<RootedArray>;
+
+// This rank and its peers, either within its node or along its rail. They share an array in pieces.
 class Peers {
  public:
-  static Peers of_node(const ShardMesh& mesh) { return {mesh.rank, mesh.per_node, 1}; }
+  static Peers of_node(const ShardMesh& mesh) {
+    return {mesh.rank, mesh.per_node, 1, /*is_outermost=*/mesh.per_node == mesh.size};
+  }
   static Peers of_rail(const ShardMesh& mesh) {
-    return {mesh.rank, mesh.size / mesh.per_node, mesh.per_node};
+    return {mesh.rank, mesh.size / mesh.per_node, mesh.per_node, /*is_outermost=*/true};
   }
 
-  std::vector<RootedArray> own_pieces(std::span<const RootedArray> all) const {
-    std::vector<RootedArray> pieces;
+  bool is_alone() const { return members_ == 1; }
+
+  Batch own_pieces(const Batch& all) const {
+    Batch pieces;
     for (const RootedArray& array : all)
       pieces.push_back({piece(array, rank_), array.root});
     return pieces;
   }
 
-  Exchange scatter(std::span<const RootedArray> all) const {
-    Exchange exchange{.name = "teson::broadcast"};
+  void scatter(const Batch& all, Exchange& exchange) const {
     for_pairs(all, [&](const RootedArray& array, int peer) {
       if (is_source(array, rank_)) exchange.send(piece(array, peer), peer);
       if (is_source(array, peer)) exchange.receive(piece(array, rank_), peer);
     });
-    return exchange;
   }
 
-  Exchange gather(std::span<const RootedArray> all) const {
-    Exchange mirror = scatter(all);
-    return {"teson::reduce", std::move(mirror.receives), std::move(mirror.sends)};
+  void gather(const Batch& all, Exchange& exchange) const {
+    for_pairs(all, [&](const RootedArray& array, int peer) {
+      if (is_source(array, rank_)) exchange.receive(piece(array, peer), peer);
+      if (is_source(array, peer)) exchange.send(piece(array, rank_), peer);
+    });
   }
 
-  Exchange all_gather(std::span<const RootedArray> all) const {
-    Exchange exchange{.name = "teson::broadcast"};
+  void all_gather(const Batch& all, Exchange& exchange) const {
     for_pairs(all, [&](const RootedArray& array, int peer) {
       if (!is_source(array, peer)) exchange.send(piece(array, rank_), peer);
       if (!is_source(array, rank_)) exchange.receive(piece(array, peer), peer);
     });
-    return exchange;
   }
 
-  // Numbering the peers by XOR only swaps operands in the tree, which changes no sum.
-  Result<void> reduce_scatter(Transport& transport, Arrays& arrays,
-                              std::span<const RootedArray> all, float* scratch) const {
-    Exchange exchange{.name = "teson::reduce"};
+  // Returns the sums that are due after the exchange. Numbering the peers by XOR only swaps
+  // operands in the tree, which changes no sum.
+  std::vector<OrderedSum> reduce_scatter(const Batch& all, float* scratch,
+                                         Exchange& exchange) const {
     std::vector<OrderedSum> sums;
     for_pairs(all, [&](const RootedArray& array, int peer) {
       const std::span<float> own = piece(array, rank_);
@@ -61,15 +69,23 @@ class Peers {
       exchange.receive({scratch, own.size()}, peer);
       scratch += piece_size(array);
     });
-    TESON_TRY_VOID(transport.run(exchange));
+    return sums;
+  }
+
+  void add_up(Arrays& arrays, const std::vector<OrderedSum>& sums) const {
     if (!sums.empty()) arrays.sum_in_order(sums, members_);
-    return {};
   }
 
  private:
-  Peers(int rank, int members, int stride) : rank_(rank), members_(members), stride_(stride) {}
+  // Among the outermost peers the source has no piece, so its link carries the array only once.
+  // Within nodes each rank keeps one, or a network card would be idle.
+  Peers(int rank, int members, int stride, bool is_outermost)
+      : rank_(rank),
+        members_(members),
+        stride_(stride),
+        first_holder_(is_outermost && members > 2 ? 1 : 0) {}
 
-  void for_pairs(std::span<const RootedArray> all, const auto& visit) const {
+  void for_pairs(const Batch& all, const auto& visit) const {
     for (const RootedArray& array : all) {
       for (int member = 1; member < members_; ++member)
         visit(array, rank_ ^ (member * stride_));
@@ -80,27 +96,75 @@ class Peers {
   bool is_source(const RootedArray& array, int rank) const { return (rank ^ array.root) < stride_; }
 
   std::size_t piece_size(const RootedArray& array) const {
-    const std::size_t unit = rooted_alignment * static_cast<std::size_t>(members_);
+    const std::size_t unit = rooted_alignment * static_cast<std::size_t>(members_ - first_holder_);
     return ceil_div(array.data.size(), unit) * rooted_alignment;
   }
 
   std::span<float> piece(const RootedArray& array, int rank) const {
-    const auto index = static_cast<std::size_t>((rank ^ array.root) / stride_ % members_);
-    const auto rest = array.data.subspan(std::min(index * piece_size(array), array.data.size()));
+    const int index = (rank ^ array.root) / stride_ % members_ - first_holder_;
+    if (index < 0) return {};
+    const std::size_t first = static_cast<std::size_t>(index) * piece_size(array);
+    const auto rest = array.data.subspan(std::min(first, array.data.size()));
     return rest.first(std::min(piece_size(array), rest.size()));
   }
 
   int rank_, members_, stride_;
+  int first_holder_;
 };
 
-Result<void> reduce_at_once(Transport& transport, Arrays& arrays, const ShardMesh& mesh,
-                            std::span<const RootedArray> all, float* scratch) {
-  const Peers node = Peers::of_node(mesh), rail = Peers::of_rail(mesh);
-  const std::vector<RootedArray> pieces = node.own_pieces(all);
-  TESON_TRY_VOID(node.reduce_scatter(transport, arrays, all, scratch));
-  TESON_TRY_VOID(rail.reduce_scatter(transport, arrays, pieces, scratch));
-  TESON_TRY_VOID(transport.run(rail.gather(pieces)));
-  return transport.run(node.gather(all));
+// Cuts the arrays into batches of at most `elements`, of which each array takes `padding` more.
+std::vector<Batch> batches_of(std::span<const RootedArray> all, std::size_t elements,
+                              std::size_t padding) {
+  std::vector<Batch> batches;
+  std::size_t room = 0;
+  for (auto [rest, root] : all) {
+    TESON_CHECK(elements >= padding + rooted_alignment, elements, padding);
+    while (!rest.empty()) {
+      if (room < padding + rooted_alignment) {
+        batches.emplace_back();
+        room = elements / rooted_alignment * rooted_alignment;
+      }
+      const std::size_t count = std::min(rest.size(), room - padding);
+      batches.back().push_back({rest.first(count), root});
+      rest = rest.subspan(count);
+      room -= padding + ceil_div(count, rooted_alignment) * rooted_alignment;
+    }
+  }
+  return batches;
+}
+
+// A stage adds its transfers for a batch to an exchange.
+using Stage = std::function<void(const Batch&, Exchange&)>;
+
+// Exchange t has stage s of batch t - s, so all links are busy at once.
+Result<void> run_pipeline(Transport& transport, const char* name, const std::vector<Batch>& batches,
+                          const std::vector<Stage>& stages,
+                          const std::function<void()>& after_exchange) {
+  if (batches.empty()) return {};
+  for (std::size_t time = 0; time + 1 < batches.size() + stages.size(); ++time) {
+    Exchange exchange{.name = name};
+    for (std::size_t stage = 0; stage < stages.size() && stage <= time; ++stage) {
+      if (time - stage < batches.size()) stages[stage](batches[time - stage], exchange);
+    }
+    TESON_TRY_VOID(transport.run(exchange));
+    after_exchange();
+  }
+  return {};
+}
+
+// The stages along rails come between those within nodes. Peers who are alone need none.
+std::vector<Stage> nested(const Peers& node, Stage first, Stage last, const Peers& rail,
+                          const Stage& first_on_rail, const Stage& last_on_rail) {
+  std::vector<Stage> stages;
+  if (!node.is_alone()) stages.push_back(std::move(first));
+  for (const Stage& stage : {first_on_rail, last_on_rail}) {
+    if (rail.is_alone()) break;
+    stages.emplace_back([node, stage](const Batch& all, Exchange& exchange) {
+      stage(node.own_pieces(all), exchange);
+    });
+  }
+  if (!node.is_alone()) stages.push_back(std::move(last));
+  return stages;
 }
 
 }  // namespace
@@ -108,33 +172,35 @@ Result<void> reduce_at_once(Transport& transport, Arrays& arrays, const ShardMes
 Result<void> broadcast(Transport& transport, const ShardMesh& mesh,
                        std::span<const RootedArray> all) {
   const Peers node = Peers::of_node(mesh), rail = Peers::of_rail(mesh);
-  const std::vector<RootedArray> pieces = node.own_pieces(all);
-  TESON_TRY_VOID(transport.run(node.scatter(all)));
-  TESON_TRY_VOID(transport.run(rail.scatter(pieces)));
-  TESON_TRY_VOID(transport.run(rail.all_gather(pieces)));
-  return transport.run(node.all_gather(all));
+  const auto stages = nested(
+      node, std::bind_front(&Peers::scatter, node), std::bind_front(&Peers::all_gather, node), rail,
+      std::bind_front(&Peers::scatter, rail), std::bind_front(&Peers::all_gather, rail));
+  return run_pipeline(transport, "teson::broadcast", batches_of(all, broadcast_elements_max, 0),
+                      stages, [] {});
 }
 
 Result<void> reduce(Transport& transport, Arrays& arrays, const ShardMesh& mesh,
                     std::span<const RootedArray> all, std::span<float> scratch) {
-  const std::size_t unit = rooted_alignment * static_cast<std::size_t>(mesh.size);
-  const std::size_t units = scratch.size() / unit;
-  TESON_CHECK(units > 0 || all.empty(), scratch.size(), mesh.size);
-  std::vector<RootedArray> batch;
-  std::size_t room = units;
-  for (auto [rest, root] : all) {
-    while (!rest.empty()) {
-      const std::size_t count = std::min(rest.size(), room * unit);
-      batch.push_back({rest.first(count), root});
-      rest = rest.subspan(count);
-      room -= ceil_div(count, unit);
-      if (room > 0) continue;
-      TESON_TRY_VOID(reduce_at_once(transport, arrays, mesh, batch, scratch.data()));
-      batch.clear();
-      room = units;
-    }
-  }
-  return reduce_at_once(transport, arrays, mesh, batch, scratch.data());
+  const Peers node = Peers::of_node(mesh), rail = Peers::of_rail(mesh);
+  // Where both stages receive terms at once, each has half of the scratch memory.
+  const bool has_both = !node.is_alone() && !rail.is_alone();
+  const std::size_t half = scratch.size() / (2 * rooted_alignment) * rooted_alignment;
+  float* const rail_scratch = scratch.data() + (has_both ? half : 0);
+  std::vector<OrderedSum> node_sums, rail_sums;
+  const auto within_node = [&](const Batch& batch, Exchange& exchange) {
+    node_sums = node.reduce_scatter(batch, scratch.data(), exchange);
+  };
+  const auto along_rail = [&](const Batch& batch, Exchange& exchange) {
+    rail_sums = rail.reduce_scatter(batch, rail_scratch, exchange);
+  };
+  const auto stages = nested(node, within_node, std::bind_front(&Peers::gather, node), rail,
+                             along_rail, std::bind_front(&Peers::gather, rail));
+  const std::size_t padding = rooted_alignment * static_cast<std::size_t>(mesh.size);
+  return run_pipeline(transport, "teson::reduce",
+                      batches_of(all, has_both ? half : scratch.size(), padding), stages, [&] {
+                        node.add_up(arrays, std::exchange(node_sums, {}));
+                        rail.add_up(arrays, std::exchange(rail_sums, {}));
+                      });
 }
 
 }  // namespace teson::train

@@ -81,9 +81,11 @@ Result<void> ShardExchange::run(Transport& transport, const Transfers& transfers
 }
 
 void ShardExchange::reserve(Scratch& scratch, const std::vector<RootedArray>& reductions) const {
-  std::size_t wanted = 0;
+  if (reductions.empty()) return;
+  const std::size_t padding = rooted_alignment * static_cast<std::size_t>(mesh_.size);
+  std::size_t wanted = 4 * padding;
   for (const RootedArray& array : reductions)
-    wanted += array.data.size() + rooted_alignment * static_cast<std::size_t>(mesh_.size);
+    wanted += array.data.size() + padding + rooted_alignment;
   wanted = std::min(wanted, arrays_->on_device() ? device_scratch_max : host_scratch_max);
   if (wanted <= scratch.elements) return;
   scratch.memory.reset();

@@ -223,9 +223,12 @@ def test_a_file_that_all_workers_write_has_one_writer(case, layout):
 
 
 @pytest.mark.soak
-def test_a_rollback_takes_back_descriptors_mappings_and_shelves(case):
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_descriptors_mappings_and_shelves_change_once_through_a_death(case, replicas):
     (case.folder / "a.py").write_text(LOOP + UNANNOUNCED)
-    text = launch(case, "run", ["a.py", "die"], sets=["checkpoint.every=3"]).text()
+    text = launch(
+        case, "run", ["a.py", "die"], replicas=replicas, sets=["checkpoint.every=3"]
+    ).text()
     assert (case.folder / "died").exists() and "count 7" in text, text
     assert (case.folder / "log.txt").read_text() == "1234567"
     assert list((case.folder / "sums.bin").read_bytes()) == [2 + 4 + 6, 1 + 3 + 5 + 7]

@@ -136,7 +136,7 @@ def _record_changes(worker: process.Process) -> None:
     commands.announce_programs(is_scripts_call)
     renames = dict.fromkeys(("rename", "replace") if worker.has_peers else (), own.unguarded.rename)
     _for_life.enter_context(
-        intercepting(own.open_file, None, write=recording.write_followed, **renames)
+        intercepting(own.open_file, None, write=own.write_descriptor, **renames)
     )
     # A replicated actor diverts its logs itself (serving/appends.py).
     if worker.has_peers and not worker.serves_calls:

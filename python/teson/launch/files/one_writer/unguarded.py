@@ -4,7 +4,7 @@ Several writers would tear a file whose contents differ, as with a time, and tru
 worker that reads it back. So the first worker to reach a write *owns* it. The others discard their
 data, and wait for the file. A file with a name of one worker's own simply has no other claimant.
 
-Each write has three bytes in one shared file, on which its owner holds locks. The locks end with
+Each write has four bytes in one shared file, on which its owner holds locks. The locks end with
 their process, so nobody relies on a dead owner.
 """
 
@@ -19,8 +19,8 @@ import struct
 import tempfile
 import time
 from collections import Counter, deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
@@ -42,7 +42,8 @@ _FLOCK = struct.Struct("hhqqi4x")  # struct flock: the type, whence, start, leng
 class _Byte(enum.IntEnum):
     WRITING = 0
     CLAIMED = 1  # until the next round, which all workers have reached
-    IN_PLACE = 2  # until the owner renames the file
+    IN_PLACE = 2  # while the owner may yet rename the file
+    RENAMED = 3
 
 
 class _Write:
@@ -62,8 +63,8 @@ class _Write:
         if not self._lock(_Byte.WRITING, fcntl.LOCK_EX):
             return False
         if self.has_other_owner():
-            # The owner's script may have removed the file, which this one has yet to read.
-            if os.path.exists(self._path) or not self._is_held(_Byte.IN_PLACE):
+            # Some worker may have removed the file, which this one has yet to read.
+            if os.path.exists(self._path) or self._is_held(_Byte.RENAMED):
                 self.unlock(_Byte.WRITING)
                 return False
         self._lock(_Byte.CLAIMED, fcntl.LOCK_SH)
@@ -77,6 +78,20 @@ class _Write:
             self._end_note()
             self._end_note = None
         self.unlock(_Byte.WRITING)
+
+    def await_file(self) -> None:
+        """The owner has yet to create a missing file, or else writes to one that has gone."""
+        while self._is_held(_Byte.WRITING) and not os.path.exists(self._path):
+            time.sleep(_POLL_SECONDS)
+
+    @contextmanager
+    def renaming(self) -> Iterator[None]:
+        """A worker that finds the file missing must already be able to tell why."""
+        self._lock(_Byte.RENAMED, fcntl.LOCK_SH)
+        try:
+            yield
+        finally:
+            self.unlock(_Byte.IN_PLACE)
 
     def has_other_owner(self) -> bool:
         return not self.is_own and self._is_held(_Byte.CLAIMED)
@@ -144,6 +159,7 @@ class UnguardedWrites:
     def open(self, path: str, open_file: Callable[..., IO[Any]]) -> IO[Any]:
         """`open_file` opens `path` to write it anew, and takes an `opener`."""
         own = self._begin(path)
+        own.await_file()
         if own.claim():
             try:
                 stream = open_file()
@@ -172,11 +188,8 @@ class UnguardedWrites:
             write.wait(_Byte.IN_PLACE)
             if write.has_other_owner() or not os.path.exists(paths[0]):
                 return
-        try:
+        with write.renaming() if write else nullcontext():
             original(*paths, **keywords)
-        finally:
-            if write:
-                write.unlock(_Byte.IN_PLACE)
 
     def release(self) -> None:
         """Makes each open file a log of all workers. Call this before their paths can part."""

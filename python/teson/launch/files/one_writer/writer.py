@@ -7,6 +7,8 @@ the next round. Should that round make it the leader, its files land in the dead
 
 from __future__ import annotations
 
+import fcntl
+import io
 import mmap
 import os
 import shutil
@@ -28,7 +30,7 @@ from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime import process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.runtime.journals import recording
+from teson.launch.runtime.journals import recording, rollback
 from teson.launch.runtime.journals.recording import new_aside, root_of
 from teson.launch.runtime.journals.unfinished import (
     UnfinishedWrites,
@@ -110,6 +112,7 @@ class Writer:
                 stack.enter_context(self._diversion.installed(timing))
                 stack.enter_context(self.confining(lambda: self._diversion.is_active))
                 stack.callback(self._divert, False)
+                self._detach_arrays()
                 self._divert(True)
                 stack.enter_context(self.undiverted.watching())
             yield
@@ -254,6 +257,14 @@ class Writer:
             overlay.discard()
         self._diversion.overlay = Overlay(self._earlier)
 
+    @muted()
+    def _detach_arrays(self) -> None:
+        """Keeps the block from writing through the mappings from before it."""
+        for array in rollback.current.written_arrays() if rollback.current else ():
+            if id(array) not in self._arrays and id(array) not in mappings.detached:
+                mappings.remap(array, mmap.MAP_PRIVATE)
+                self.attach_later(array)
+
     def attach_later(self, array: Any) -> None:
         """Gives a `numpy.memmap` its real file when the overlay is dropped."""
         self._arrays[id(array)] = array
@@ -318,6 +329,18 @@ class Writer:
         if is_scripts and "a" in mode:
             self.on_append(stream)
         return stream
+
+    def write_descriptor(self, original: Original, descriptor: int, data: bytes, /) -> object:
+        """Wraps `os.write`, whose file may have been opened before the running block."""
+        if not is_scripts_call():
+            return original(descriptor, data)
+        is_appending = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND and descriptor > 2
+        path = os.readlink(f"/proc/self/fd/{descriptor}") if is_appending else ""
+        if os.path.isfile(path) and (repeats.is_spared(path) or self.diverts(path)):
+            with muted(), io.FileIO(self._open_log(path, os.O_RDWR | os.O_APPEND), "a") as file:
+                return file.write(data)
+        open_files.announce_write(descriptor)
+        return original(descriptor, data)
 
     def _shared_path(self, file: object) -> str | None:
         """Returns the real path of a file that other workers may write or need too."""

@@ -16,7 +16,6 @@ from teson.common.journal.databases import stamp_of
 from teson.common.kept_files import KeptFiles
 from teson.common.own_code import is_scripts_call
 from teson.launch import Refusal
-from teson.launch.compat import Original
 from teson.launch.runtime import process
 from teson.notices import accepts_changes
 
@@ -57,13 +56,6 @@ def follow(stream: IO[Any], is_early: bool) -> None:
     """Takes a file that the script has opened to write. `is_early`: others may yet truncate it."""
     if open_files.follow(stream):
         (unaligned if is_early else open_files.streams).add(stream)
-
-
-def write_followed(original: Original, descriptor: int, data: bytes, /) -> object:
-    """Wraps `os.write`."""
-    if is_scripts_call():
-        open_files.announce_write(descriptor)
-    return original(descriptor, data)
 
 
 def lost_in(versions: journal.Versions) -> dict[str, str]:

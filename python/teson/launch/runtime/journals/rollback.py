@@ -78,17 +78,21 @@ class Rollback:
         path = os.path.realpath(array.filename)
         self._mapped_at.setdefault(path, "" if array.mode == "w+" else stamp_of(path))
 
+    def written_arrays(self) -> list[Any]:
+        """Leaves out a file that has never changed, which may be a huge data set."""
+        paths = ((each, os.path.realpath(each.filename)) for each in self._arrays.values())
+        return [each for each, path in paths if stamp_of(path) != self._mapped_at[path]]
+
     def _mapped(self) -> set[str]:
         return {os.path.realpath(array.filename) for array in self._arrays.values()}
 
     @muted()
     def _keep_mapped(self) -> None:
-        """A file that the script has never changed may be a data set, which must not be copied."""
+        written = {os.path.realpath(each.filename) for each in self.written_arrays()}
         for path in self._mapped() if self.is_recording else ():
-            is_changed = stamp_of(path) != self._mapped_at[path]
             with suppress(OSError):
                 self._stamp_file(path).unlink(missing_ok=True)
-                self._keep(FileEvent(Change.AMEND if is_changed else Change.UNKNOWN, path))
+                self._keep(FileEvent(Change.AMEND if path in written else Change.UNKNOWN, path))
 
     def _keep(self, event: FileEvent) -> None:
         folder = self._root / self._latest.read_text().strip()

@@ -101,7 +101,10 @@ class Witness:
         self._seen = []
         self._expected = expected
         if arithmetic != self._arithmetic:
-            self.doubt = f"that ran on {arithmetic}"
+            then, now = arithmetic.split(", "), self._arithmetic.split(", ")
+            lost = ", ".join(each for each in then if each not in now)
+            gained = ", ".join(each for each in now if each not in then)
+            self.doubt = f"that run had {lost}" if lost else f"this run has {gained}"
         elif has_unrepeatable_data():
             self.doubt = "the same samples have given different batches before"
         elif not self._process.settings["cluster.audit_cost"]:

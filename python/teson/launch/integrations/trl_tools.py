@@ -56,13 +56,16 @@ def _to_png(image: Any) -> object:
 def _from_png(image: object) -> object:
     if not isinstance(image, dict):
         return image
-    from PIL import Image
+    from PIL import Image  # type: ignore[import-not-found, unused-ignore]
 
     return Image.open(io.BytesIO(image["png"])).copy()
 
 
 class ToolsMixin(MixinBase):  # type: ignore[misc]
     """Gives each synchronous call a round, and the asynchronous calls of a turn one together."""
+
+    _sync_tool_dicts: Any
+    _async_tool_dicts: Any
 
     @functools.cached_property
     def _teson_calls(self) -> list[tuple[Tool, list[_Outcome]]]:
@@ -89,7 +92,7 @@ class ToolsMixin(MixinBase):  # type: ignore[misc]
 
     @async_loop.setter
     def async_loop(self, loop: object) -> None:
-        vars(self)["async_loop"] = loop
+        self.__dict__["async_loop"] = loop
 
     def _tool_call_loop(self, *arguments: object, **keywords: object) -> Any:
         runner = current.runner()

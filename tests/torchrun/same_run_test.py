@@ -158,7 +158,9 @@ def test_generated(case, number):
     # The restart cannot tell the draws of the split from those of its first batch.
     is_ambiguous = (way["data"], way["split"]) == ("python", "after_load")
     if run.status != 0 and (way["mistake"] != "none" or is_ambiguous):
-        expect(run, 1, "wrong resume")
+        # A restart that skips its last epoch makes no step, and so never reaches its last save.
+        is_idle = way["mistake"] == "skips_epoch" and "resumed" not in run.text()
+        expect(run, 1, "--resume-check=warn" if is_idle else "wrong resume")
         return
     expect(run, 0)
     if way["data"] in ("loader", "workers") and (way["every"], way["noise"]) == ("4", "target"):

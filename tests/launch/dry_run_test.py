@@ -49,4 +49,6 @@ def test_the_peak_has_a_shard_of_the_state_and_all_activations(case):
 
 def test_a_script_that_needs_values_is_told_its_line(case):
     text = dry_run(case, LOOP.format("loss.numpy(force=True)"))
-    assert "cannot run on fake tensors: a.py:10 raises" in text and "GB" not in text, text
+    assert (
+        "cannot run on fake tensors" in text and "a.py:10, in train" in text and "GB" not in text
+    ), text

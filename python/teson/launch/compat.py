@@ -118,7 +118,7 @@ TORCH_SHARDED = Dependency(
 )
 FAKE_TENSORS = TORCH._replace(
     names={
-        "torch._subclasses.fake_tensor": "FakeTensorMode",
+        "torch._subclasses.fake_tensor": "FakeTensor FakeTensorMode",
         "torch.utils._python_dispatch": "TorchDispatchMode",
         "torch.utils._pytree": "tree_leaves",
         "torch:ops.aten": "_local_scalar_dense _to_copy",

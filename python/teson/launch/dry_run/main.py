@@ -14,13 +14,14 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple, NoReturn
 
 import torch
+from torch._subclasses.fake_tensor import FakeTensor
 
 from teson.common.imports import AfterImport
-from teson.common.own_code import is_user_file
+from teson.common.problems import words_of
 from teson.launch import command, current
 from teson.launch.compat import ARGUMENTS, DRY_TRAINER, FAKE_TENSORS, Original
 from teson.launch.files import programs, read_only
-from teson.launch.integrations.imports import adapt_writers, adapter
+from teson.launch.integrations.imports import adapt_writers
 from teson.launch.integrations.torch import adapt_saving
 from teson.launch.integrations.transformers import sharding_settings
 from teson.launch.integrations.transformers.mixed_precision import bf16_activations
@@ -80,8 +81,6 @@ class DryRun:
             self._inputs = " x ".join(map(str, inputs[0].shape))
 
     def _backward(self, original: Original, *arguments: object, **keywords: object) -> None:
-        if self._microbatch and not self._depth:
-            self._microbatch.end_forward()
         self._depth += 1
         original(*arguments, **keywords)
         self._depth -= 1
@@ -90,9 +89,9 @@ class DryRun:
         self._counting.close()
         workers = self._layout.replicas * self._layout.shards
         peak = self._microbatch.peak(self._optimizers, self._microbatches > workers, workers == 1)
-        parts = ", ".join(f"{name} {size / 1e9:.3g}" for name, size in peak._asdict().items())
+        parts = ", ".join(f"{name} {size / 1e9:.2f}" for name, size in peak._asdict().items())
         self.end(
-            f"a worker's tensors peak at about {sum(peak) / 1e9:.3g} GB: {parts}\n"
+            f"a worker's tensors peak at about {sum(peak) / 1e9:.2f} GB: {parts}\n"
             f"# That is for the first microbatch, whose input is {self._inputs or 'no tensor'}. "
             "CUDA, NCCL and fragmentation come on top"
         )
@@ -103,7 +102,7 @@ class DryRun:
 
 
 def _adapt_arguments(_module: object) -> None:
-    sharding_settings.adapt()
+    sharding_settings.adapt(announce=lambda *_: None)
 
     @ARGUMENTS.wrap("transformers.training_args:TrainingArguments.__post_init__")
     def on_cpu(original: Original, args: Any) -> None:
@@ -112,15 +111,11 @@ def _adapt_arguments(_module: object) -> None:
         original(args)
 
 
-def _described(error: BaseException) -> str:
-    """Returns the script's line, and the first line of the error."""
-    place = "it"
-    trace = error.__traceback__
-    while trace:
-        if is_user_file(file := trace.tb_frame.f_code.co_filename):
-            place = f"{os.path.basename(file)}:{trace.tb_lineno}"
-        trace = trace.tb_next
-    return f"{place} raises {type(error).__name__}: " + str(error).partition("\n")[0]
+def _adapt_loss(_module: object) -> None:
+    from teson.launch.integrations.transformers import causal_loss  # It imports transformers.
+
+    causal_loss.plain_types.add(FakeTensor)
+    causal_loss.adapt()
 
 
 def main() -> None:
@@ -135,7 +130,7 @@ def main() -> None:
     run.install()
     hooks = {
         "transformers.training_args": _adapt_arguments,
-        "transformers.modeling_utils": adapter("transformers.causal_loss.adapt"),
+        "transformers.modeling_utils": _adapt_loss,
     }
     AfterImport(hooks)
     try:
@@ -144,6 +139,6 @@ def main() -> None:
         traceback.print_exc()
         run.end(
             "its memory is unknown, since the script cannot run on fake tensors: "
-            f"{_described(error)}. Measure one step on GPUs with --steps 1"
+            f"{words_of(error)}. Measure one step on GPUs with --stop-at 1"
         )
     run.end("its memory is unknown, since the script has ended without a backward pass")

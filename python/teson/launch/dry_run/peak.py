@@ -40,12 +40,13 @@ class Microbatch(TorchDispatchMode):
         self._window = usual_window(_elements(parameters), window_mb)
         self._weights = weakref.WeakSet(each.untyped_storage() for each in parameters)
         self._counted = weakref.WeakSet(self._weights)
-        self._alive = self._highest = self._highest_forward = 0
+        self._alive = 0
+        self._highest = 0  # since the first gradient, if there has been one
+        self._highest_before_gradients: int | None = None
         self._gradient_bytes = _FP32 * _elements(self._trained)
         self._frees = shards > 1 or self._gradient_bytes > LARGE_GRADIENT_SHARE * GPU_BYTES
-        if self._frees:
-            for each in self._trained:
-                each.register_post_accumulate_grad_hook(_drop_gradient)  # type: ignore[no-untyped-call]
+        for each in self._trained:
+            each.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(
         self, operator: Callable[..., Any], _: object, args: Any = (), kwargs: Any = None
@@ -70,9 +71,14 @@ class Microbatch(TorchDispatchMode):
         self._highest = max(self._highest, self._alive + gathered)
         return result
 
-    def end_forward(self) -> None:
-        self._highest_forward = self._highest
-        self._highest = 0
+    def _on_gradient(self, parameter: Tensor) -> None:
+        if self._highest_before_gradients is None:
+            self._highest_before_gradients = self._highest
+            self._highest = self._alive
+        if self._shards > 2 and parameter.dtype != torch.float32:  # It is reduced in an fp32 copy.
+            self._highest = max(self._highest, self._alive + _FP32 * parameter.numel())
+        if self._frees:
+            parameter.grad = None
 
     def _add(self, size: int) -> None:
         self._alive += size
@@ -85,7 +91,8 @@ class Microbatch(TorchDispatchMode):
         """Call it after the backward pass. It steps the optimizers, to see their state.
 
         Unless a worker `accumulates` several microbatches, it allocates the fp32 gradient when it
-        first sends or frees a gradient, or else after the pass."""
+        first sends or frees a gradient, or else after the pass. So the loss's backward pass, in
+        which activations often peak, comes before that."""
         temporaries = state = 0
         for each in self._trained:
             each.grad = torch.empty_like(each) if each.grad is None else each.grad
@@ -104,7 +111,7 @@ class Microbatch(TorchDispatchMode):
             )
 
         return max(
-            phase(self._highest_forward, accumulates),
+            phase(self._highest_before_gradients or 0, accumulates),
             phase(self._highest, accumulates or self._frees or not is_alone),
             phase(max(self._alive, temporaries / self._shards), has_gradient=True),
             key=sum,
@@ -114,10 +121,6 @@ class Microbatch(TorchDispatchMode):
 def _uses_foreach(group: dict[str, Any]) -> bool:
     """On a GPU, that is the default of torch's optimizers, and copies the whole group once."""
     return group.get("foreach", False) is not False and not group.get("fused")
-
-
-def _drop_gradient(parameter: Tensor) -> None:
-    parameter.grad = None
 
 
 def _is_fake_float(tensor: Tensor) -> bool:

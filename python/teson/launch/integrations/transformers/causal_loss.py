@@ -22,6 +22,7 @@ _CHUNK_ELEMENTS = 1 << 25
 # A chunk has a multiple of this many rows, so that every row keeps its memory alignment. The order
 # of the softmax kernel's additions depends on the alignment.
 _ROW_MULTIPLE = 16
+plain_types: set[type] = {Tensor}  # Logits of another class get the standard loss.
 
 
 def adapt() -> None:
@@ -65,7 +66,7 @@ def _is_defined_in(module: ModuleType, function: object) -> bool:
 def _is_worth_chunks(logits: Tensor) -> bool:
     if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
         return False
-    is_plain = type(logits) is Tensor or hasattr(logits, "fake_mode")  # as in a dry run
+    is_plain = type(logits) in plain_types
     return is_plain and logits.itemsize == 2 and logits.numel() > 2 * _CHUNK_ELEMENTS
 
 

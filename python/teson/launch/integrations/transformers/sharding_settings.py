@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pathlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 import torch
@@ -33,15 +33,25 @@ _NEUTRAL = tuple(
 )
 
 
-def adapt() -> None:
+def _announce(what: str, notes: list[str]) -> None:
+    shards = process.worker().settings["cluster.shards"]
+    if process.worker().shards == 1:
+        notes.append("each worker holds the whole model, so give --shards N to shard it")
+    print("; ".join([f"teson: --shards {shards} takes the place of the Trainer's {what}", *notes]))
+
+
+def adapt(announce: Callable[[str, list[str]], None] = _announce) -> None:
+    """`announce` gets the name of each replaced library, and notes on what differs from it."""
+
     @ARGUMENTS.wrap("transformers.training_args:TrainingArguments.__post_init__")
     def translate(original: Any, args: Any) -> None:
         if args.deepspeed:
-            _translate_deepspeed(args, dict(_flat(_loaded(args.deepspeed))))
+            config = dict(_flat(_loaded(args.deepspeed)))
+            stage = config.get("zero_optimization.stage", 0)
+            announce(f"DeepSpeed ZeRO-{stage}", _translate_deepspeed(args, config))
         elif args.fsdp:
-            _translate_fsdp(
-                args, {k.removeprefix("fsdp_"): v for k, v in _flat(_loaded(args.fsdp_config))}
-            )
+            config = {k.removeprefix("fsdp_"): v for k, v in _flat(_loaded(args.fsdp_config))}
+            announce("fsdp", _translate_fsdp(args, config))
         translate_parallelism_config(args.parallelism_config)
         args.parallelism_config = None
         for name in ("ACCELERATE_USE_FSDP", "ACCELERATE_USE_DEEPSPEED"):
@@ -57,7 +67,7 @@ def keep_master_weights(args: Any, model: torch.nn.Module) -> None:
                 parameter.data = parameter.data.float()
 
 
-def _translate_fsdp(args: Any, config: dict[str, Any]) -> None:
+def _translate_fsdp(args: Any, config: dict[str, Any]) -> list[str]:
     if config.get("xla"):
         _refuse("fsdp_config's xla")
     notes = ["offloading is not done"] * (
@@ -66,10 +76,10 @@ def _translate_fsdp(args: Any, config: dict[str, Any]) -> None:
     if str(config.get("activation_checkpointing")).lower() == "true":
         args.gradient_checkpointing = args.activation_checkpointing = True
         notes.append("activation checkpointing is the Trainer's")
-    _announce(args, "fsdp", notes)
+    return notes + _turn_off(args)
 
 
-def _translate_deepspeed(args: Any, config: dict[str, Any]) -> None:
+def _translate_deepspeed(args: Any, config: dict[str, Any]) -> list[str]:
     notes = []
     if (
         config.get("optimizer.type") in ("Adam", "AdamW")
@@ -91,7 +101,7 @@ def _translate_deepspeed(args: Any, config: dict[str, Any]) -> None:
         elif key not in _ARGUMENTS and value != "auto" and (value or "params" in key):
             if not key.startswith(_NEUTRAL) or "quantized" in key or "zenflow" in key:
                 _refuse(f"DeepSpeed's {key} = {value}")
-    _announce(args, f"DeepSpeed ZeRO-{config.get('zero_optimization.stage', 0)}", notes)
+    return notes + _turn_off(args)
 
 
 def _check_type(key: str, value: Any) -> None:
@@ -100,19 +110,12 @@ def _check_type(key: str, value: Any) -> None:
         raise Refusal(f'DeepSpeed\'s {key} is {value!r}; give "auto" or a valid {kind.__name__}')
 
 
-def _announce(args: Any, what: str, notes: list[str]) -> None:
+def _turn_off(args: Any) -> list[str]:
     args.deepspeed = None
     args.fsdp = None
     args.fsdp_config = None
     args._teson_translated = True
-    if args.bf16 or args.fp16:
-        notes.append("trainable weights are kept in fp32")
-    if not process.current:  # a dry run
-        return
-    shards = process.worker().settings["cluster.shards"]
-    if process.worker().shards == 1:
-        notes.append("each worker holds the whole model, so give --shards N to shard it")
-    print("; ".join([f"teson: --shards {shards} takes the place of the Trainer's {what}", *notes]))
+    return ["trainable weights are kept in fp32"] if args.bf16 or args.fp16 else []
 
 
 def _refuse(setting: str) -> NoReturn:

@@ -19,8 +19,7 @@ def runner() -> StepRunner:
     """Returns the runner of this worker, or of this process alone under plain `python`."""
     if process.current is None:
         return StepRunner(Workers())
-    workers = make_workers(process.current)
-    return StepRunner(workers, getattr(workers, "sharding", None))
+    return StepRunner(make_workers(process.current))
 
 
 _job_of = functools.lru_cache(maxsize=1)(Job)

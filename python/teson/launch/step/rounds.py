@@ -169,6 +169,7 @@ class Workers:
     has_witnesses = True  # A replicated actor has none: its journal checks a resume.
     arithmetic = ""  # describes the platform, on which the bits of a result depend
     call: Call | None = None  # the running call of a replicated actor
+    sharding: Any = None  # the ParameterSharding, if a replica has several workers
 
     def __init__(self) -> None:
         self.device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")

@@ -56,14 +56,14 @@ class StepRunner:
     A *round* divides a list of *items* among the workers, and gives every worker all results. The
     functions that compute items take an item's index."""
 
-    def __init__(self, workers: Workers, sharding: ParameterSharding | None = None) -> None:
+    def __init__(self, workers: Workers) -> None:
         self.workers = workers
-        self.sharding = sharding
+        self.sharding: ParameterSharding | None = workers.sharding
         self.registry = StateRegistry(self._prepare)
         self.dealer = Dealer(self)
         self.script = ScriptState(workers, self.registry, self.dealer)
-        if sharding:
-            sharding.group.name_of = self._name_of
+        if self.sharding:
+            self.sharding.group.name_of = self._name_of
         self._mode = Mode.SCRIPT
         self._is_checked = False  # whether the registry was checked since its last addition
         self.is_in_item = False  # No other worker runs this code.

@@ -189,6 +189,11 @@ void JobScenario::run_controller() {
   if (end.kind == job::EndKind::completed) end_ = end;
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
+  if (const auto last_good = script_ ? script_->fix_bug(end.reason) : std::nullopt) {
+    if (cluster::newest_checkpoint_step(config_) != *last_good)
+      fault(fmt::format("a bug has ended the run, but its step {} is not saved", *last_good));
+    return;
+  }
   if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_) &&
       !are_all_struck(config_, broken_hosts_, hosts_ + spares_))
     fault("a session fails: " + end.reason);
@@ -293,9 +298,9 @@ std::string JobScenario::summary() const {
   const std::int64_t steps = script_ ? script_->steps() : config_.train.steps;
   return fmt::format(
       "{} hosts, {} broken, {} miscomputing, {} x {} ranks, {} steps, {} strikes, {} resizes, {} "
-      "sessions",
+      "sessions{}",
       hosts_, broken_hosts_.size(), miscomputing_ ? 1 : 0, wanted.replicas, wanted.shards, steps,
-      strikes_, resizes_, sessions_);
+      strikes_, resizes_, sessions_, script_ && script_->has_had_bug() ? ", a bug" : "");
 }
 
 void JobScenario::tell(const std::string& line) {

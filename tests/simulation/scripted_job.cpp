@@ -3,11 +3,13 @@
 #include <algorithm>
 #include <cstddef>
 #include <limits>
+#include <span>
 #include <string>
 
 #include <fmt/format.h>
 
 #include "teson/base/check.h"
+#include "teson/base/contains.h"
 #include "teson/base/thread.h"
 #include "teson/job/serves_calls.h"
 #include "teson/quorum/rules.h"
@@ -66,7 +68,21 @@ void ScriptedJob::draw_flaw(std::uint64_t seed, job::Config& config) {
   } else if (random.below(16) == 0 && config.cluster.replicas > 1 && !has_late_workers_ &&
              config.train.steps == job::steps_unknown) {
     items_until_spin_ = random.below(static_cast<std::uint64_t>(steps_));
+  } else if (random.below(6) == 0) {
+    const std::size_t call = 1 + random.below(calls_.size() - 1);
+    bug_ = Bug{call, !calls_[call].items.empty() && random.below(2) == 0};
   }
+}
+
+std::optional<std::int64_t> ScriptedJob::fix_bug(const std::string& reason) {
+  if (!bug_ || bug_->is_fixed || !contains(reason, "the same exception twice")) return std::nullopt;
+  bug_->is_fixed = true;
+  std::int64_t steps = 0, last_good = 0;
+  for (const ScriptCall& call : std::span(calls_).first(bug_->call)) {
+    if (call.kind == ScriptCall::Kind::step) ++steps;
+    if (call.kind == ScriptCall::Kind::boundary) last_good = steps;
+  }
+  return last_good;
 }
 
 Duration ScriptedJob::first_step_delay() const {
@@ -90,6 +106,9 @@ void ScriptedJob::run(worker::ScriptRank& rank, const Worker& worker) {
   };
   host.miscomputes = worker.miscomputes;
   host.lost = lost_;
+  host.raises = [this](std::size_t call, bool is_in_item) {
+    return bug_ && !bug_->is_fixed && bug_->call == call && bug_->is_in_item == is_in_item;
+  };
   host.fabric = worker.fabric;
   host.front = front_ ? &*front_ : nullptr;
   host.finished_blocks = &finished_blocks_;

@@ -6,6 +6,7 @@
 #include <functional>
 #include <optional>
 #include <set>
+#include <string>
 
 #include "teson/base/clock.h"
 #include "teson/base/random.h"
@@ -30,10 +31,15 @@ class ScriptedJob {
               bool is_brief);
 
   /// In some seeds, replacements lack state. In others, one worker spins for ever while nothing
-  /// else goes wrong.
+  /// else goes wrong, or the script has a bug that raises an exception.
   void draw_flaw(std::uint64_t seed, job::Config& config);
   bool spins() const { return items_until_spin_.has_value(); }
   bool loses_state() const { return lost_ != LostState::none; }
+
+  bool has_had_bug() const { return bug_.has_value(); }
+  /// The user's answer to a failed session. If the bug has ended it, fixes the bug, and returns the
+  /// step of the last boundary before it, which must have been saved.
+  std::optional<std::int64_t> fix_bug(const std::string& reason);
 
   /// Comes first in a worker. Some are so late that the others begin without them.
   void delay_start() const;
@@ -71,6 +77,12 @@ class ScriptedJob {
   bool pause_seems_a_hang() const { return has_latecomer_ && paused_throughout_ < 2; }
 
  private:
+  struct Bug {
+    std::size_t call = 0;
+    bool is_in_item = false;
+    bool is_fixed = false;
+  };
+
   void pause();
 
   CounterRandom& random_;
@@ -80,6 +92,7 @@ class ScriptedJob {
   bool has_late_workers_ = false;
   LostState lost_ = LostState::none;
   std::optional<std::int64_t> items_until_spin_;
+  std::optional<Bug> bug_;
   std::optional<Instant> pause_end_;
   bool has_latecomer_ = false;  ///< to the pause
   int paused_throughout_ = 0;

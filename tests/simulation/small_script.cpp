@@ -58,6 +58,7 @@ class SmallScript final : public train::Script {
 
   Result<std::string> compute(const train::Item& item) override {
     if (poll_waits_) return ask_front(*poll_waits_);
+    if (item.index == 0) raise_if_buggy(/*is_in_item=*/true);
     const std::uint64_t digest = call().items.at(item.index);
     const std::size_t parts = own_elements() / part_elements;
     TESON_TRY(wave_, group().all_gather(digest));
@@ -136,6 +137,7 @@ class SmallScript final : public train::Script {
     }
     if (host_.front != nullptr) return serve_calls();
     for (; state_.call < calls_.size(); ++state_.call) {
+      raise_if_buggy(/*is_in_item=*/false);
       if (call().kind == Kind::pause) {
         host_.pause();
       } else if (call().kind == Kind::boundary) {
@@ -147,6 +149,12 @@ class SmallScript final : public train::Script {
       }
     }
     return {};
+  }
+
+  void raise_if_buggy(bool is_in_item) {
+    if (!host_.raises(state_.call, is_in_item)) return;
+    rank_.report_exception("KeyError");
+    rank_.exit({ErrorKind::failed, "KeyError"});
   }
 
   // Half of the scripts have a guard after some rounds. Some guards depend on a replica's clock.

@@ -39,6 +39,8 @@ struct ScriptHost {
   /// Whether an item gets its gradient wrong, which follows so many steps.
   std::function<bool(std::uint64_t steps)> miscomputes;
   LostState lost = LostState::none;
+  /// Whether the script raises an exception before this call, or else in its first item.
+  std::function<bool(std::size_t call, bool is_in_item)> raises;
   const BlockingFabric* fabric = nullptr;  ///< null: workers need only sockets
   SmallFront* front = nullptr;             ///< set if the script serves a replicated actor's calls
   std::function<void()> pause;

@@ -42,7 +42,8 @@ Result<void> save_under_name(const SaveArguments& arguments) {
                                           : Result<std::string>(run));
   TESON_TRY(const auto found, cluster::find_checkpoint(wanted));
   if (found.run.empty()) return fail(ErrorKind::invalid, "'{}' belongs to no run", wanted);
-  TESON_TRY_VOID(cluster::keep_checkpoint(found.entry.path, found.run, arguments.name));
+  TESON_TRY_VOID(cluster::keep_checkpoint(found.entry.path,
+                                          cluster::folder_of_name(found.run, arguments.name)));
   fmt::print("step {} is kept as {}:{}\n", found.entry.id.step, found.run.string(), arguments.name);
   return {};
 }

@@ -18,6 +18,8 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/json.h"
 #include "teson/base/log.h"
+#include "teson/controller/storage/named_checkpoints.h"
+#include "teson/controller/storage/rewind.h"
 #include "teson/controller/telemetry/event_file.h"
 #include "teson/hosts/launchers/launchers.h"
 #include "teson/net/loop.h"
@@ -197,6 +199,18 @@ Result<Json> encode_events(const Json& request) {
   return Json(boost::algorithm::hex(records));
 }
 
+Result<Json> keep_checkpoint(const Json& request) {
+  TESON_TRY_VOID(cluster::keep_checkpoint(request.at("checkpoint").get<std::string>(),
+                                          request.at("folder").get<std::string>()));
+  return Json();
+}
+
+Result<Json> record_rewind(const Json& request) {
+  const job::RunPaths paths{request.at("run").get<std::string>()};
+  TESON_TRY_VOID(cluster::record_rewind(paths, request.at("step"), request.at("changes")));
+  return Json();
+}
+
 Result<Json> spawn_procs(const Json& request) {
   Owner::Procs wanted{.name = request.at("name"),
                       .pool = request.at("pool"),
@@ -234,6 +248,8 @@ Result<Json> perform(std::string_view operation, const char* request) try {
       {"attach", attach},
       {"default_options", default_options},
       {"encode_events", encode_events},
+      {"keep_checkpoint", keep_checkpoint},
+      {"record_rewind", record_rewind},
       {"serve", serve},
       {"host_actor", host_actor},
       {"stop_actor", stop_actor},

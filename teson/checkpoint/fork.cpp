@@ -26,14 +26,14 @@ Result<void> link_or_copy(Disk& disk, const fs::path& from, const fs::path& to) 
 
 Result<void> fork_checkpoint(Disk& disk, const fs::path& source, const fs::path& root,
                              std::uint64_t incarnation, std::string config_text,
-                             bool begins_branch) {
+                             const std::function<void(Meta&)>& amend) {
   TESON_TRY(const std::string before, read_text(source / manifest_file_name, manifest_bytes_max));
   TESON_TRY(Manifest manifest, decode_manifest(before));
   manifest.meta.incarnation = incarnation;
   manifest.meta.config_text = std::move(config_text);
   // No rollback may go back past it, to other settings.
   manifest.meta.counters.erase(audited_step_counter);
-  if (begins_branch) manifest.meta.counters[branch_counter] = 1;
+  if (amend) amend(manifest.meta);
   TESON_TRY(const std::string after, encode_manifest(manifest));
   const Id id{incarnation, manifest.meta.step};
   if (!disk_of(root, disk).traits().has_folders) {

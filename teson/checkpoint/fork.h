@@ -2,10 +2,12 @@
 
 #include <cstdint>
 #include <filesystem>
+#include <functional>
 #include <string>
 
 #include "teson/base/error.h"
 #include "teson/checkpoint/disk.h"
+#include "teson/checkpoint/meta.h"
 
 namespace teson::checkpoint {
 
@@ -21,6 +23,6 @@ Result<void> link_or_copy(Disk& disk, const std::filesystem::path& from,
 /// them, else copies. Like any checkpoint, the new one appears whole or not at all.
 Result<void> fork_checkpoint(Disk& disk, const std::filesystem::path& source,
                              const std::filesystem::path& root, std::uint64_t incarnation,
-                             std::string config_text, bool begins_branch = false);
+                             std::string config_text, const std::function<void(Meta&)>& amend = {});
 
 }  // namespace teson::checkpoint

@@ -48,6 +48,14 @@ std::vector<std::uint64_t> names_of_parts(const job::Config& config, const Corpu
   return names;
 }
 
+Result<ValidationSet> validation_between(const job::Config& config, const PreparedCorpus& corpus,
+                                         std::uint64_t begin, std::uint64_t end) {
+  return ValidationSet::make(corpus.validation(), begin, end, number(config.batch.sequences),
+                             number(config.batch.sequence_length),
+                             number(config.train.evaluate_batches),
+                             layout_of(config, corpus, corpus.validation_conversations()));
+}
+
 }  // namespace
 
 SamplerOptions sampler_options(const job::Config& config, const PreparedCorpus& corpus) {
@@ -60,15 +68,20 @@ SamplerOptions sampler_options(const job::Config& config, const PreparedCorpus& 
       .parts = make_mixture(corpus.manifest().train_parts, job::corpus_weights(config.data)),
       .layout = layout_of(config, corpus, corpus.train_conversations()),
       .drawn = config.data.drawn};
-  options.names = names_of_parts(config, corpus.manifest(), options);
+  if (!options.drawn.empty()) options.names = names_of_parts(config, corpus.manifest(), options);
   return options;
 }
 
+Result<Stage> stage_after(const job::Config& config, const PreparedCorpus& corpus,
+                          std::uint64_t batches) {
+  SamplerOptions options = sampler_options(config, corpus);
+  options.names = names_of_parts(config, corpus.manifest(), options);
+  TESON_TRY(const auto sampler, Sampler::make(corpus.train(), options));
+  return sampler.stage_after(batches);
+}
+
 Result<ValidationSet> validation_set(const job::Config& config, const PreparedCorpus& corpus) {
-  return ValidationSet::make(corpus.validation(), number(config.batch.sequences),
-                             number(config.batch.sequence_length),
-                             number(config.train.evaluate_batches),
-                             layout_of(config, corpus, corpus.validation_conversations()));
+  return validation_between(config, corpus, 0, corpus.validation().size());
 }
 
 std::vector<Result<ValidationSet>> validation_parts(const job::Config& config,
@@ -76,10 +89,7 @@ std::vector<Result<ValidationSet>> validation_parts(const job::Config& config,
   std::vector<Result<ValidationSet>> sets;
   std::uint64_t begin = 0;
   for (const std::uint64_t tokens : corpus.manifest().validation_parts) {
-    sets.push_back(ValidationSet::make(
-        corpus.validation(), begin, begin + tokens, number(config.batch.sequences),
-        number(config.batch.sequence_length), number(config.train.evaluate_batches),
-        layout_of(config, corpus, corpus.validation_conversations())));
+    sets.push_back(validation_between(config, corpus, begin, begin + tokens));
     begin += tokens;
   }
   return sets;

@@ -10,6 +10,9 @@ namespace teson::data {
 // How a job reads its prepared corpus. The controller, the workers and the evaluator must agree.
 
 SamplerOptions sampler_options(const job::Config& config, const PreparedCorpus& corpus);
+/// What the run has drawn in so many global batches.
+Result<Stage> stage_after(const job::Config& config, const PreparedCorpus& corpus,
+                          std::uint64_t batches);
 
 /// train.evaluate_batches is at least 1.
 Result<ValidationSet> validation_set(const job::Config& config, const PreparedCorpus& corpus);

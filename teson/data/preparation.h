@@ -85,8 +85,8 @@ class Preparation {
   Result<void> encode_batch(Batch& batch, Encoder& encoder) const;
   Result<void> encode_text(std::string_view text, Encoder& encoder,
                            std::vector<TokenId>& tokens) const;
-  /// Notes the tokens of a document in the manifest and in index_.
   void count_in_part(std::uint32_t part, std::uint64_t tokens, bool validation);
+  /// Notes the tokens of a document in the manifest and in index_.
   void count(const Batch::Piece& piece, std::span<const TokenId> tokens, bool validation);
 
   const PrepareOptions& options_;

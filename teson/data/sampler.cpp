@@ -117,6 +117,7 @@ Result<void> Sampler::follow_stages() {
   std::vector<Stage> stages;
   for (const std::string& text : options_.drawn) {
     TESON_TRY(stages.emplace_back(), Stage::parse(text));
+    first_step_ = stages.back().next_batch;
   }
   for (std::size_t i = 0; i < options_.names.size(); ++i) {
     parts_.at(i).name = options_.names[i];
@@ -125,8 +126,13 @@ Result<void> Sampler::follow_stages() {
   return {};
 }
 
+std::uint64_t Sampler::draws_before(std::uint64_t step) const {
+  return (step - std::min(step, first_step_)) * samples_per_step();
+}
+
 Stage Sampler::stage_after(std::uint64_t steps) const {
-  Stage stage{.draws = steps * samples_per_step(), .seed = options_.seed, .parts = {}};
+  Stage stage{
+      .draws = draws_before(steps), .seed = options_.seed, .next_batch = steps, .parts = {}};
   for (const Part& part : parts_)
     stage.parts.push_back({part.name, part.places});
   return stage;
@@ -148,7 +154,8 @@ SampleId Sampler::sample(std::uint64_t step, std::uint32_t lane, std::uint32_t m
   TESON_CHECK(lane < options_.lanes && microbatch < options_.microbatches && row < options_.rows,
               lane, microbatch, row);
   const std::uint64_t draw =
-      ((step * options_.lanes + lane) * options_.microbatches + microbatch) * options_.rows + row;
+      draws_before(step) +
+      (std::uint64_t{lane} * options_.microbatches + microbatch) * options_.rows + row;
   const Part* part = parts_.data();
   std::uint64_t number = draw;  // among the draws from this part
   if (parts_.size() > 1) {

@@ -65,7 +65,8 @@ struct SamplerOptions {
 ///
 /// With parts, each has samples and epochs of its own. Draws go in blocks of 65,536, in which each
 /// part has a number of places by its weight; a permutation of the block says which. A part leaves
-/// out the draws that earlier stages have taken from a part of its name.
+/// out the draws that earlier stages have taken from a part of its name, and n counts the steps
+/// from first_step() on.
 ///
 /// Immutable. Threads: any.
 class Sampler {
@@ -78,7 +79,9 @@ class Sampler {
   std::uint64_t samples() const { return samples_; }  ///< in an epoch
   std::uint64_t samples_per_step() const;
   PackingCounts packing() const;
-  /// What so many steps draw, for the `drawn` of a later run.
+  /// The steps before it were those of earlier stages, and get this one's samples.
+  std::uint64_t first_step() const { return first_step_; }
+  /// What it draws up to so many steps, for the `drawn` of a later run.
   Stage stage_after(std::uint64_t steps) const;
   /// step >= 0; lane < L, microbatch < M, row < B (checked).
   SampleId sample(std::uint64_t step, std::uint32_t lane, std::uint32_t microbatch,
@@ -103,10 +106,12 @@ class Sampler {
   Result<void> set_parts();
   Result<void> follow_stages();
   const Part& part_of(SampleId id) const;
+  std::uint64_t draws_before(std::uint64_t step) const;
 
   TokenStream tokens_;
   SamplerOptions options_;
   std::uint64_t samples_ = 0;
+  std::uint64_t first_step_ = 0;
   std::vector<Part> parts_;
 };
 

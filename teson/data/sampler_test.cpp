@@ -213,12 +213,13 @@ TEST(Mixture, goes_on_in_each_part_where_earlier_stages_have_left_it) {
   const auto train = [&](std::uint64_t steps) {
     const std::size_t tokens = samples + 1 + (options.parts.empty() ? 0 : 5001);
     const Sampler sampler = Sampler::make(counting_stream(tokens), options).value();
-    for (const SampleId id : draw(sampler, 0, steps)) {
+    const std::uint64_t first = sampler.first_step();
+    for (const SampleId id : draw(sampler, first, first + steps)) {
       if (id.index < samples && id.epoch == 0) {
         ASSERT_TRUE(seen.insert(id.index).second);
       }
     }
-    options.drawn.push_back(sampler.stage_after(steps).text());
+    options.drawn.push_back(sampler.stage_after(first + steps).text());
   };
   train(700);
   options.parts[0].weight = 0.1;
@@ -230,7 +231,7 @@ TEST(Mixture, goes_on_in_each_part_where_earlier_stages_have_left_it) {
   train(10);
   train(samples - seen.size());
   EXPECT_EQ(seen.size(), samples);
-  options.drawn.emplace_back("5 1 7:3");
+  options.drawn.emplace_back("5 1 0 7:3");
   EXPECT_THAT(Sampler::make(counting_stream(9), options).error().message, HasSubstr("data.drawn"));
 }
 

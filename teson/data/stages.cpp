@@ -13,7 +13,7 @@ namespace teson::data {
 Result<Stage> Stage::parse(std::string_view text) {
   Stage stage;
   std::istringstream words{std::string(text)};
-  words >> stage.draws >> stage.seed;
+  words >> stage.draws >> stage.seed >> stage.next_batch;
   std::uint64_t places = 0;
   char colon = 0;
   for (Part part; words >> part.name >> colon >> part.places && part.places <= block_draws;) {
@@ -26,7 +26,7 @@ Result<Stage> Stage::parse(std::string_view text) {
 }
 
 std::string Stage::text() const {
-  std::string text = fmt::format("{} {}", draws, seed);
+  std::string text = fmt::format("{} {} {}", draws, seed, next_batch);
   for (const Part& part : parts)
     text += fmt::format(" {}:{}", part.name, part.places);
   return text;

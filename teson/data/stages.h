@@ -14,7 +14,7 @@ namespace teson::data {
 inline constexpr std::uint64_t block_draws = 1 << 16;
 
 /// What an earlier run has drawn, as an entry of data.drawn records it:
-/// "DRAWS SEED NAME:PLACES NAME:PLACES ...", in decimal.
+/// "DRAWS SEED NEXT_BATCH NAME:PLACES NAME:PLACES ...", in decimal.
 struct Stage {
   struct Part {
     std::uint64_t name = 0;    ///< equal for parts with the same samples in the same order
@@ -27,6 +27,8 @@ struct Stage {
 
   std::uint64_t draws = 0;
   std::uint64_t seed = 0;
+  /// The global batch, counted from 0, with which the following stage begins.
+  std::uint64_t next_batch = 0;
   std::vector<Part> parts;
 };
 

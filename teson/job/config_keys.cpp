@@ -279,8 +279,7 @@ std::vector<ConfigKey> data_keys() {
           "Global batches to leave out, in ascending order: [\"1200-1400\", \"2001\"]. Batch N is "
           "what step N gets when nothing is skipped."),
       KEY(data.drawn, free, length(0, 4096),
-          "Recorded by the run; do not set it. What train.init_from and its forerunners have "
-          "read."),
+          "Recorded by the run; do not set it. What the earlier stages of data have read."),
       KEY(data.version, free, whole(1, 3),
           "Recorded by the run; do not set it. See docs/formats/tokens.md.",
           "that of the run or of data.prepared, or else 3"),

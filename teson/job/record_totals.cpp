@@ -12,6 +12,7 @@
 #include "teson/base/hash.h"
 #include "teson/base/random.h"
 #include "teson/base/read_at.h"
+#include "teson/job/origin.h"
 #include "teson/net/codec.h"
 
 namespace teson::job {
@@ -33,7 +34,8 @@ std::uint64_t digest_before(const std::filesystem::path& path, std::uint64_t off
 RecordTotals::RecordTotals(RunPaths paths, const Config& config)
     : paths_(std::move(paths)),
       plan_{.lanes = is_script(config) ? 0 : config.batch.lanes,
-            .samples_per_lane = std::int64_t{config.batch.microbatches} * config.batch.sequences} {
+            .samples_per_lane = std::int64_t{config.batch.microbatches} * config.batch.sequences,
+            .inherited_steps = read_origin(paths_).value_or(Origin()).step} {
   const auto kept = net::decode<std::pair<std::uint64_t, std::string>>(
       read_file(paths_.dir / totals_file).value_or(""));
   if (kept && kept->first == seal(kept->second))

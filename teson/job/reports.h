@@ -50,6 +50,7 @@ struct CheckpointReport {
 
   double stall_seconds = 0;  ///< by which it has delayed training
   bool is_snapshot = false;  ///< our own save of a torchrun job, which its script does not see
+  bool is_deferred = false;  ///< It has not begun, since another is still being written.
 };
 
 /// Where a rank listens.

@@ -101,8 +101,7 @@ Result<void> check_same_run(const RunPaths& paths, const Config& config) {
   if (std::ranges::all_of(differences, may_change)) {
     text += fmt::format(
         "\nGive the folder's values to resume. To change them, give --accept-changes{}. To try "
-        "them "
-        "in a branch, give another --run-dir and --start-from '{}'",
+        "them in a branch, give another --run-dir and --start-from '{}'",
         is_script(config) ? ", and --rewind STEP if the script has ended" : "", paths.dir.string());
   }
   return fail(ErrorKind::invalid,

@@ -17,7 +17,7 @@ void report(LedgerCheck& check, std::string text) {
 
 void check_line(const LedgerLine& line, const LedgerPlan& plan, LedgerCheck& check) {
   if (line.step < 1) report(check, fmt::format("step {} does not exist", line.step));
-  if (plan.lanes == 0 || line.step < 1) return;
+  if (plan.lanes == 0 || line.step <= plan.inherited_steps) return;
   check.samples_planned = plan.lanes * plan.samples_per_lane;
   std::vector<int> seen(static_cast<std::size_t>(plan.lanes), 0);
   std::vector<std::int64_t> used(static_cast<std::size_t>(plan.lanes), 0);

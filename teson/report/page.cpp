@@ -13,6 +13,8 @@
 #include "teson/base/json.h"
 #include "teson/console/live_line.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/logged_metrics.h"
+#include "teson/job/origin.h"
 #include "teson/job/public_config.h"
 #include "teson/job/records.h"
 #include "teson/job/run_folder.h"
@@ -45,7 +47,9 @@ struct Run {
   std::vector<job::StepRecord> steps;
   std::vector<job::EventRecord> events;
   std::optional<job::Summary> summary;
-  job::UpdateNumbers updates;  ///< The page shows these numbers. `steps` have them already.
+  std::optional<job::Origin> origin;
+  Timeline timeline;
+  job::UpdateNumbers updates;  ///< The page shows these numbers. `steps` and `events` have them.
 };
 
 Result<Run> read_run(const fs::path& folder) {
@@ -70,10 +74,13 @@ Result<Run> read_run(const fs::path& folder) {
   // Steps beyond were lost and not done again.
   while (run.summary && !run.steps.empty() && run.steps.back().step > run.summary->steps)
     run.steps.pop_back();
+  run.origin = job::read_origin(paths);
+  run.timeline = timeline_so_far(paths, run.events);
   run.updates = job::UpdateNumbers(run.steps);
   run.updates.renumber(run.steps);
-  // Every replicated actor's job runs the same module, after which it is named.
-  if (job::serves_calls(run.config))
+  run.updates.renumber(run.events);
+  // A job is named after its file, which a branch shares with its origin, and all actors share.
+  if (run.origin || job::serves_calls(run.config))
     run.config.run.name = fs::weakly_canonical(folder).filename().string();
   return run;
 }
@@ -133,20 +140,15 @@ std::vector<StepValue> validation_of(const Run& run) {
 // one step give their mean. A Trainer's value replaces those from before a rollback or a rewind.
 Json logged_of(const Run& run, std::size_t points) {
   std::map<std::string, std::map<std::int64_t, std::pair<double, int>>> sums;
-  std::ifstream file(run.folder / "logged/metrics.jsonl");
+  std::ifstream file(job::logged_metrics_path({run.folder}));
   for (std::string text; std::getline(file, text);) {
-    auto line = parse_json(text);  // The last line may be unfinished.
-    if (!line || !line->is_object()) continue;
-    const auto step = line->value("step", nlohmann::json());
-    const auto metrics = line->value("metrics", nlohmann::json());
-    if (!step.is_number_integer() || !metrics.is_object()) continue;
-    for (const auto& metric : metrics.items()) {
-      if (!metric.value().is_number()) continue;
-      auto& by_step = sums[metric.key()];
-      const auto at = step.get<std::int64_t>();
-      if (!line->contains("call")) by_step.erase(by_step.lower_bound(at), by_step.end());
-      auto& [sum, count] = by_step[at];
-      sum += metric.value().get<double>();
+    const auto line = job::parse_logged_metrics(text);
+    if (!line) continue;  // The last one may be unfinished.
+    for (const auto& [name, value] : line->values) {
+      auto& by_step = sums[name];
+      if (!line->is_of_call) by_step.erase(by_step.lower_bound(line->step), by_step.end());
+      auto& [sum, count] = by_step[line->step];
+      sum += value;
       ++count;
     }
   }
@@ -213,20 +215,19 @@ Json rewinds_of(const Run& run) {
   Json rewinds = Json::array();
   for (const auto& event : run.events) {
     if (event.kind != EventKind::rewound || !event.step) continue;
-    rewinds.push_back({{"step", run.updates.at(*event.step)},
-                       {"time", job::iso_time(event.wall_ns)},
-                       {"changes", event.cause}});
+    rewinds.push_back(
+        {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"changes", event.cause}});
   }
   return rewinds;
 }
 
 // The step after which a branch has left the run that it comes from.
 Json origins_of(const Run& run) {
-  std::ifstream file(run.folder / "origin");
-  std::int64_t step = 0;
-  std::string from;
-  if (!std::getline(file >> step >> std::ws, from)) return Json::array();
-  return Json::array({Json{{"step", run.updates.at(step)}, {"time", ""}, {"changes", from}}});
+  if (!run.origin) return Json::array();
+  const auto& [step, from, argument] = *run.origin;
+  return Json::array({Json{{"step", run.updates.at(step)},
+                           {"time", ""},
+                           {"changes", from.empty() ? argument : from.string()}}});
 }
 
 Json audits_of(const Run& run) {
@@ -237,9 +238,8 @@ Json audits_of(const Run& run) {
     if (event.cause == "clean") {
       ++clean;
     } else {
-      failed.push_back({{"step", run.updates.at(*event.step)},
-                        {"time", job::iso_time(event.wall_ns)},
-                        {"found", event.cause}});
+      failed.push_back(
+          {{"step", *event.step}, {"time", job::iso_time(event.wall_ns)}, {"found", event.cause}});
     }
   }
   return {{"clean", clean}, {"failed", std::move(failed)}};
@@ -271,7 +271,7 @@ Json figures_of(const Timeline& timeline, int replicas) {
 }
 
 Json time_of(const Run& run) {
-  const Timeline timeline = timeline_so_far({run.folder}, run.events);
+  const Timeline& timeline = run.timeline;
   Json sessions = Json::array();
   for (const auto& session : timeline.sessions)
     sessions.push_back({number(session.begin), number(session.training), number(session.end)});
@@ -332,7 +332,7 @@ Json run_json(const Run& run, std::size_t points, ShellCommand shell_command) {
   if (!run.summary) {
     const SavedStep saved = newest_checkpoint(run.events);
     json["live"] = {{"written", wall_ns() / 1'000'000'000},
-                    {"step", run.updates.at(saved.step)},
+                    {"step", saved.step},
                     {"saved", saved.seconds},
                     {"kind", saved.kind}};
   }
@@ -365,11 +365,21 @@ Json differences(const std::vector<Run>& runs) {
     if (!is_of_interest(key)) continue;
     std::vector<std::string> values;
     for (const Run& run : runs)
-      values.push_back(job::toml_value(key.read(run.config)));
+      values.push_back(job::toml_value(key.read(job::public_config(run.config))));
     if (std::ranges::count(values, values[0]) < std::ssize(values))
       rows.push_back({{"key", key.name}, {"values", values}});
   }
   return rows;
+}
+
+// Runs that share a name are shown by their folders.
+void name_apart(std::vector<Run>& runs) {
+  std::map<std::string, int> counts;
+  for (const Run& run : runs)
+    ++counts[run.config.run.name];
+  for (Run& run : runs) {
+    if (counts[run.config.run.name] > 1) run.config.run.name = run.folder.string();
+  }
 }
 
 }  // namespace
@@ -380,6 +390,7 @@ Result<std::string> make_page(const std::vector<fs::path>& folders, ShellCommand
     TESON_TRY(auto run, read_run(folder));
     runs.push_back(std::move(run));
   }
+  name_apart(runs);
   const std::size_t points =
       std::clamp<std::size_t>(points_of_all_runs / runs.size(), 100, points_of_a_run);
   Json data = {{"runs", Json::array()}, {"differences", differences(runs)}};

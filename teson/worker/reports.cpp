@@ -33,7 +33,10 @@ train::TrainerEvents report_to(const actor::Actor<job::RunObserver>& observer,
   };
   events.checkpoint_skipped = [=](std::int64_t step, const Error& error) {
     (void)observer.cast<&job::RunObserver::checkpoint_ended>(
-        job::CheckpointReport{step, false, error.message, ""});
+        job::CheckpointReport{.step = step,
+                              .text = error.message,
+                              .trouble = {},
+                              .is_deferred = error.kind == ErrorKind::overloaded});
   };
   events.saving = casting_to<&job::RunObserver::saving>(observer);
   events.states_differ = casting_to<&job::RunObserver::states_differ>(observer);

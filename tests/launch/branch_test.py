@@ -54,6 +54,10 @@ def test_a_loop_is_branched_and_left_at_a_named_step(case):
     teson(case, "export", "first:half", "export")
     plain(case, [LOOP, "--out=plain/w.pt", "--rate=0.1", "--plain=6:export"])
     branch = {"options": ["--start-from=first:half"], "sets": ["checkpoint.interval=off"]}
+    ranks = ["--start-from=first:half", "--torchrun-ranks=2"]
+    assert (
+        "give --torchrun-ranks 1" in launch(case, "branch", [LOOP], status=2, options=ranks).text()
+    )
     taken = launch(case, "first", [LOOP, "--out=b/w.pt"], status=2, **branch)
     assert "its own --run-dir" in taken.text()
     refused = launch(case, "branch", [LOOP, "--out=a/w.pt", "--rate=0.1"], status=1, **branch)
@@ -66,6 +70,10 @@ def test_a_loop_is_branched_and_left_at_a_named_step(case):
     assert list(rates.values()) == [0.01] * 6 + [0.1] * 6 and "ledger" not in run.text()
     assert "script has ended" in launch(case, "branch", command, **branch).text()
     assert files_in(first.folder, case.folder / "a") == before
+
+    teson(case, "report", "first", "branch")
+    page = (case.folder / "report.html").read_text()
+    assert '"name":"branch"' in page and "--rate" not in page
 
 
 def test_a_running_job_saves_on_request_and_takes_other_arguments(case):
@@ -131,13 +139,10 @@ def test_a_damaged_checkpoint_is_refused_at_the_first_start(case):
     assert file.name in branch.text() and not branch.lines("events.jsonl"), branch.text()
 
 
-@pytest.mark.soak
-@pytest.mark.forks("trl")
-def test_three_rates_branch_from_a_sharded_trl_run(case):
+def save_tiny_llama(case):
     need("trl")
     import tiny_models
     from reference import transformers
-    from safetensors.torch import load_file
 
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
     config = transformers.LlamaConfig(
@@ -147,8 +152,38 @@ def test_three_rates_branch_from_a_sharded_trl_run(case):
     transformers.LlamaForCausalLM(config).save_pretrained(case.folder / "model")
     tiny_models.tokenizer().save_pretrained(case.folder / "model")
 
+
+def weights_in(folder):
+    from safetensors.torch import load_file
+
+    (file,) = folder.glob("*model.safetensors")
+    return load_file(file)
+
+
+@pytest.mark.soak
+@pytest.mark.forks("trl")
+@pytest.mark.parametrize(
+    "layout, lora", [("--context-parallel=2", ""), ("--tensor-parallel=2", ""), ("--shards=2", "1")]
+)
+def test_plain_python_finishes_the_export_of_any_layout(case, layout, lora):
+    save_tiny_llama(case)
+    env = {"LORA": lora}
+    sets = ["checkpoint.every=20"]
+    launch(case, "run", [SFT, "out", 1e-3], sets=sets, options=[layout], env=env)
+    assert "accumulation_steps must be 4" in teson(case, "export", "run:20", "export")
+    plain(case, [SFT, "left", 1e-3, "export"], env=env)
+    left, whole, early = (weights_in(case.folder / name) for name in ("left", "out", "export"))
+    torch.testing.assert_close(left, whole, rtol=0, atol=1e-5)
+    assert max((early[name] - whole[name]).abs().max() for name in whole) > 1e-4
+
+
+@pytest.mark.soak
+@pytest.mark.forks("trl")
+def test_three_rates_branch_from_a_sharded_trl_run(case):
+    save_tiny_llama(case)
+
     def weights(folder):
-        return load_file(case.folder / folder / "model.safetensors")
+        return weights_in(case.folder / folder)
 
     def losses(folder):
         state = json.loads((case.folder / folder / "checkpoint-26/trainer_state.json").read_text())
@@ -173,3 +208,5 @@ def test_three_rates_branch_from_a_sharded_trl_run(case):
         assert losses(f"branch-{rate}") == pytest.approx(losses(f"plain-{rate}"), abs=1e-5)
         assert not torch.allclose(found["lm_head.weight"], weights("left")["lm_head.weight"])
     assert files_in(first.folder, case.folder / "first-out") == before
+    logged = (case.folder / "1e-2/logged/metrics.jsonl").read_text().splitlines()
+    assert {json.loads(line)["step"] for line in logged} == set(range(2, 27, 2))

@@ -27,9 +27,7 @@ def test_a_running_job_names_its_slow_layer_and_loader_and_keeps_its_bits(case):
 
     assert "on 2 workers" in tables and not summary["failures"], tables
     assert milliseconds(tables, "planted") >= 100 and milliseconds(tables, "data loading") >= 200
-    assert re.search(r"(?m)^ +module .*\n +planted ", tables) and "teson: tracking" in tables, (
-        tables
-    )
+    assert re.search(r"(?m)^ +module .*\n +planted ", tables) and "teson: state" in tables, tables
     events = json.loads((run.folder / "profile.json").read_text())["traceEvents"]
     backward = [each for each in events if each["name"] == "AddmmBackward0"]
     assert {each["args"]["module"] for each in backward} == {"first", "planted", "last"}

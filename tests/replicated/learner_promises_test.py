@@ -242,6 +242,7 @@ def test_a_run_branches_rewinds_and_takes_edits(case, spawn, faults):
     assert_pulls(branch, name="reference")
     assert call(branch.turn, "a")[2:] == (["a"], "verify")
     branch.stop().get()
+    assert "ledger" not in (case.folder / "branch/events.jsonl").read_text()
 
     rewind(folder, "good")
     learner = spawn(Researcher)

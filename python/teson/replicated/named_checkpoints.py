@@ -9,16 +9,13 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import itertools
-import json
 import os
 import re
 import shutil
-import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
-from teson.actor import Actor
+from teson.actor import Actor, native
 from teson.actor.actor_mesh import ActorMesh
 
 from .job_client import Checkpoint, checkpoints_in
@@ -69,14 +66,15 @@ def rewind(run_dir: str | os.PathLike[str], name: str) -> None:
         if (run / "logged").exists():
             shutil.copytree(run / "logged", aside / "logged")
         # Until the journal has moved, a crash leaves a run that replays it, or says that it cannot.
-        link(checkpoint, aside / "named")
+        _link(checkpoint, aside / "named")
         for each in checkpoints_in(run / "checkpoints"):
             each.path.rename(aside / "checkpoints" / each.path.name)
         (aside / "named" / checkpoint.path.name).rename(run / "checkpoints" / checkpoint.path.name)
         (aside / "named").rmdir()
         sync_folder(run / "checkpoints")
         (run / "journal").rename(aside / "journal")
-        _record_rewind(run / "events.jsonl", checkpoint.step, name)
+        changes = f"the checkpoint '{name}'"
+        native.control("record_rewind", run=str(run), step=checkpoint.step, changes=changes)
     _note_origin(run, checkpoint.path.absolute())
 
 
@@ -93,11 +91,7 @@ def start_options(settings: Settings) -> list[str]:
 def keep(checkpoint: Checkpoint, run_dir: str, name: str) -> Path:
     """Raises OSError, as when the job has removed the checkpoint meanwhile."""
     folder = Path(run_dir, "saved", _checked(name))
-    earlier = [each for each in checkpoints_in(folder) if each[:2] != checkpoint[:2]]
-    if not (folder / checkpoint.path.name).exists():
-        link(checkpoint, folder)
-    for each in earlier:
-        shutil.rmtree(each.path.rename(folder / f".removing-{each.path.name}"))
+    _link(checkpoint, folder)
     return folder
 
 
@@ -110,30 +104,12 @@ def find(path: Path) -> Checkpoint:
     raise ValueError(f"expected a checkpoint in '{path}', found none{others}")
 
 
-def link(checkpoint: Checkpoint, folder: Path) -> None:
-    """Adds the checkpoint to `folder`, whole or not at all. No job changes a checkpoint's files."""
-    partial = folder / f".linking-{checkpoint.path.name}"
-    shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir(mode=0o700, parents=True)
-    for file in checkpoint.path.iterdir():
-        try:
-            os.link(file, partial / file.name)
-        except OSError:  # as on another file system
-            with Path(shutil.copy(file, partial)).open("rb") as copy:
-                os.fsync(copy.fileno())
-    checkpoint.path.stat()  # The job renames a checkpoint before it removes any file.
-    sync_folder(partial)
-    partial.rename(folder / checkpoint.path.name)
-    sync_folder(folder)
-
-
-def _record_rewind(events: Path, step: int, name: str) -> None:
-    """Adds the event by which the report marks a rewind, unless a crash has torn the last line."""
-    now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    event = {"kind": "rewound", "time": now, "monotonic_ns": time.monotonic_ns(), "step": step}
-    if events.exists() and events.read_bytes().endswith(b"\n"):
-        with events.open("a") as file:
-            file.write(json.dumps(event | {"cause": f"the checkpoint '{name}'"}) + "\n")
+def _link(checkpoint: Checkpoint, folder: Path) -> None:
+    """Makes it the one checkpoint in `folder`, whole or not at all, as `teson save` does."""
+    try:
+        native.control("keep_checkpoint", checkpoint=str(checkpoint.path), folder=str(folder))
+    except RuntimeError as error:
+        raise OSError(str(error)) from None
 
 
 def _note_origin(run: Path, checkpoint: Path | str) -> None:

@@ -1,12 +1,10 @@
 #include "teson/controller/control/checkpoint_requests.h"
 
-#include "teson/base/contains.h"
-
 namespace teson::cluster {
 
 void CheckpointRequests::ended(const job::CheckpointReport& report) {
   // The end of the write that was in the way will be reported too.
-  if (!report.written && contains(report.text, "is still being written")) return;
+  if (report.is_deferred) return;
   std::erase_if(waiting_, [&report](const Request& request) {
     if (report.step <= request.step) return false;
     if (report.written) {

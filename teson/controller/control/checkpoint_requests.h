@@ -1,11 +1,10 @@
 #pragma once
 
 #include <cstdint>
-#include <functional>
-#include <string>
+#include <utility>
 #include <vector>
 
-#include "teson/base/error.h"
+#include "teson/controller/control/size_endpoint.h"
 #include "teson/job/reports.h"
 
 namespace teson::cluster {
@@ -14,8 +13,7 @@ namespace teson::cluster {
 /// run had when it came. Pure.
 class CheckpointRequests {
  public:
-  /// Gets the checkpoint's folder.
-  using Reply = std::function<void(const Result<std::string>&)>;
+  using Reply = SizeEndpoint::Reply;  ///< gets the checkpoint's folder
 
   void add(std::int64_t step, Reply reply) { waiting_.push_back({step, std::move(reply)}); }
   /// Answers those that this checkpoint settles.

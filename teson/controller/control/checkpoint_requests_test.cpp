@@ -12,7 +12,7 @@ TEST(CheckpointRequestsTest, a_request_waits_for_the_end_of_a_later_checkpoint) 
     answers.push_back(folder.value_or("an error"));
   };
   requests.add(5, reply);
-  requests.ended({.step = 6, .text = "the previous checkpoint is still being written"});
+  requests.ended({.step = 6, .is_deferred = true});
   requests.ended({.step = 5, .written = true, .text = "five"});
   EXPECT_TRUE(requests.are_waiting());
   requests.add(7, reply);

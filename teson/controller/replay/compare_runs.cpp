@@ -69,7 +69,10 @@ struct StepTokens {
     data::SamplerOptions options = data::sampler_options(run.config, corpus);
     options.lanes *= std::exchange(options.microbatches, 1) * std::exchange(options.rows, 1);
     TESON_TRY(auto sampler, data::Sampler::make(corpus.train(), options));
-    return StepTokens{corpus, std::move(sampler), batch_of(*run.find(step)) - 1};
+    const std::int64_t batch = batch_of(*run.find(step)) - 1;
+    if (std::cmp_less(batch, sampler.first_step()))
+      return fail(ErrorKind::invalid, "they are those of an earlier stage");
+    return StepTokens{corpus, std::move(sampler), batch};
   }
 
   Result<data::Batch> row(std::uint32_t index) const {
@@ -113,11 +116,25 @@ Result<std::string> first_other_token(const Runs& runs, std::int64_t step) {
   return "";
 }
 
+// Leaves out the words that both commands have in one place, but not the option before another.
+void keep_other_words(std::vector<std::string>& left, std::vector<std::string>& right) {
+  if (left.size() != right.size()) return;
+  const std::vector<std::string> ours = std::exchange(left, {}), theirs = std::exchange(right, {});
+  for (std::size_t i = 0; i < ours.size(); ++i) {
+    const bool names_other =
+        ours[i].starts_with('-') && i + 1 < ours.size() && ours[i + 1] != theirs[i + 1];
+    if (ours[i] == theirs[i] && !names_other) continue;
+    left.push_back(ours[i]);
+    right.push_back(theirs[i]);
+  }
+}
+
 std::string keys_that_differ(const Runs& runs, std::int64_t step, bool have_same_tokens) {
   // A restart may change these, although they bear on the bits.
   constexpr std::array others = {"train.device", "train.engine", "train.route", "train.version",
                                  "train.fused_kernels"};
-  const job::Config left = runs[0]->config_at(step), right = runs[1]->config_at(step);
+  job::Config left = runs[0]->config_at(step), right = runs[1]->config_at(step);
+  keep_other_words(left.script.command, right.script.command);
   const bool have_same_rate =
       runs[0]->find(step)->learning_rate == runs[1]->find(step)->learning_rate;
   std::string lines;

@@ -77,7 +77,7 @@ Result<void> follow_record(Draft& draft) {
   const std::optional<job::Config>& before = draft.before;
   // The folder may hold another job, as when `teson prepare` fills a data.prepared of its own.
   if (!before || before->train.init_from != config.train.init_from ||
-      before->data.corpus != config.data.corpus ||
+      (before->data.corpus != config.data.corpus && !begins_stage(draft)) ||
       (before->data.tokenizer != config.data.tokenizer && !config.data.prepared.empty() &&
        before->data.prepared != fs::absolute(config.data.prepared))) {
     if (!config.train.version) config.train.version = job::newest_train_version;

@@ -54,7 +54,7 @@ Result<void> fit_conversations(Draft& draft) {
 Result<void> choose_packing(Draft& draft) {
   job::Config& config = draft.config;
   const data::PreparedCorpus& corpus = draft.corpus->corpus;
-  if (draft.is_resumed || !job::is_python_model(config) ||
+  if ((draft.is_resumed && !begins_stage(draft)) || !job::is_python_model(config) ||
       !data::sampler_options(config, corpus).layout.positions)
     return {};
   std::vector<std::int64_t> tokens(std::min(trial_tokens, corpus.train().size()));

@@ -57,15 +57,27 @@ Result<std::optional<Rewind>> choose_rewind(const Draft& draft) {
   return Rewind{};
 }
 
+Error in_start_from(const Error& error) {
+  return error.in("--start-from");
+}
+
+Result<void> start_branch(const Draft& draft) {
+  const job::Config& config = draft.config;
+  TESON_TRY_VOID(draft.branch->check(config));
+  if (begins_stage(draft)) return {};
+  TESON_TRY(const auto locked,
+            job::RunFolder::open(job::run_dir(config), config, draft.folder_options));
+  return draft.branch->begin(config, /*corpus=*/nullptr, draft.stop);
+}
+
 }  // namespace
 
 Result<void> find_origin(Draft& draft, bool may_write) {
   if (const char* secret = std::getenv(secret_variable)) draft.folder_options.secret = secret;
   // Only the first pod sees the cluster's folders.
   if (draft.options.start_from.empty() || draft.options.on) return {};
-  const auto in_option = [](const Error& error) { return error.in("--start-from"); };
   TESON_TRY(draft.branch,
-            Branch::plan(draft.config, draft.options.start_from).map_error(in_option));
+            Branch::plan(draft.config, draft.options.start_from).map_error(in_start_from));
   if (!draft.branch) return {};
   draft.before = draft.branch->before();
   return may_write ? draft.branch->take_inputs(draft.folder_options) : Result<void>();
@@ -82,14 +94,18 @@ Result<void> choose_start(Draft& draft) {
                 config.checkpoint.dir);
   }
   draft.folder_options.start_anew = options.start_anew;
-  if (draft.branch) {
-    const auto begun = draft.branch->begin(config, draft.folder_options, draft.stop);
-    return begun ? begun : fail(begun.error().in("--start-from"));
-  }
+  if (draft.branch) return start_branch(draft).map_error(in_start_from);
   TESON_TRY(const auto rewind, choose_rewind(draft));
   if (!rewind) return options.start_anew ? Result<void>() : refuse_unfinished_rewind(config);
   const auto rewound = rewind_run(config, *rewind, draft.folder_options, draft.stop);
   return rewound || !options.rewind ? rewound : fail(rewound.error().in("--rewind"));
+}
+
+Result<void> begin_stage(const Draft& draft) {
+  const auto begun = draft.branch->check(draft.config).and_then([&] {
+    return draft.branch->begin(draft.config, &draft.corpus->corpus, draft.stop);
+  });
+  return begun.map_error(in_start_from);
 }
 
 }  // namespace teson::cluster

@@ -82,9 +82,12 @@ Result<void> take_tokenizer(Draft& draft, std::size_t& base_tokens) {
   Pretrained& found = draft.pretrained;
   if (draft.record) {
     TESON_TRY(found.tokenizer_config, data::kept_tokenizer_config(config));
+    if (begins_stage(draft))
+      return read_tokenizer(found,
+                            job::prepared_dir(draft.branch->origin()) / data::tokenizer_file);
     const bool is_same =
         config.data.tokenizer.empty()
-            ? !config.train.init_from.empty()
+            ? !config.train.init_from.empty() || !draft.record->data.drawn.empty()
             : !config.data.tokenizer_revision.empty() &&
                   config.data.tokenizer_revision == draft.record->data.tokenizer_revision;
     if (is_same && file_exists(kept_tokenizer(config)))

@@ -179,6 +179,11 @@ Result<job::RunLength> check_corpus(const job::Config& config, const data::Prepa
     return fail(supported.error().in("data.corpus holds conversations"));
   TESON_TRY(const auto sampler,
             data::Sampler::make(corpus.train(), data::sampler_options(config, corpus)));
+  if (sampler.first_step() > 0 && config.train.epochs) {
+    return fail(ErrorKind::invalid,
+                "train.epochs cannot count across a change of the data; give the whole length with "
+                "--steps");
+  }
   std::string text = describe_packing(sampler);
   if (config.train.evaluate_batches > 0) {
     TESON_TRY(const auto validation, data::validation_set(config, corpus));
@@ -192,6 +197,7 @@ Result<job::RunLength> check_corpus(const job::Config& config, const data::Prepa
 Result<data::Sampler> row_sampler(const job::Config& config, const data::PreparedCorpus& corpus) {
   data::SamplerOptions options = data::sampler_options(config, corpus);
   options.lanes = options.microbatches = options.rows = 1;
+  options.drawn.clear();
   return data::Sampler::make(corpus.train(), options);
 }
 

@@ -132,13 +132,8 @@ Result<void> isolate(Draft& draft, const std::filesystem::path& folder) {
     config.data.prepared = job::prepared_dir(config).string();
   }
   draft.before.reset();
-  config.run.dir = folder.string();
-  config.checkpoint.dir.clear();
+  make_one_worker(config, folder);
   config.train.recompute.reset();
-  config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
-  config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
-  config.cluster.pipeline_parallel = 1;
-  if (config.cluster.expert_parallel) config.cluster.expert_parallel = 1;
   return {};
 }
 
@@ -260,6 +255,15 @@ void tell_run(const job::Config& config, const job::Config& before) {
 
 }  // namespace
 
+void make_one_worker(job::Config& config, const std::filesystem::path& folder) {
+  config.run.dir = folder.string();
+  config.checkpoint.dir.clear();
+  config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
+  config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
+  config.cluster.pipeline_parallel = 1;
+  if (config.cluster.expert_parallel) config.cluster.expert_parallel = 1;
+}
+
 Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
                                                        const JobRequest& request) {
   const Purpose purpose = request.purpose;
@@ -299,6 +303,7 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
     const auto recorded = job::load_config(job::RunPaths{config.run.dir}.config());
     TESON_TRY_VOID(open_folder(draft));
     TESON_TRY_VOID(prepare_data(draft));
+    if (begins_stage(draft)) TESON_TRY_VOID(begin_stage(draft));
     if (job::is_python_model(config)) TESON_TRY_VOID(prepare_python_model(draft));
     draft.corpus.reset();
     TESON_TRY_VOID(write_record(config));

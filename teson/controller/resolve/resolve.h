@@ -72,4 +72,7 @@ struct ResolvedJob {
 Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
                                                        const JobRequest& request);
 
+/// Makes `config` that of one worker which keeps all its files in `folder`, for --debug.
+void make_one_worker(job::Config& config, const std::filesystem::path& folder);
+
 }  // namespace teson::cluster

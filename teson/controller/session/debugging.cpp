@@ -53,7 +53,7 @@ Result<void> link_start(const fs::path& checkpoint, const fs::path& folder) {
   return fail(ErrorKind::failed, "'{}': {}", folder.string(), code.message());
 }
 
-// python/teson/launch/debug.py reads settings.json.
+// python/teson/launch/debug/__main__.py reads settings.json.
 Result<void> fill_script_folder(job::Config config, const fs::path& start, const fs::path& folder) {
   if (is_url(start))
     return fail(ErrorKind::invalid, "--debug cannot read a script's checkpoint in a bucket");
@@ -63,10 +63,7 @@ Result<void> fill_script_folder(job::Config config, const fs::path& start, const
     before = found.config;
   }
   choose_seed(config, before);
-  config.run.dir = folder.string();
-  config.cluster.replicas = config.cluster.min_replicas = config.cluster.shards = 1;
-  config.cluster.tensor_parallel = config.cluster.context_parallel = 1;
-  config.cluster.expert_parallel.reset();
+  make_one_worker(config, folder);
   TESON_TRY_VOID(write_file_atomic(folder / "settings.json", job::python_settings(config)));
   return write_file_atomic(job::RunPaths{folder}.config(), job::to_toml(config));
 }

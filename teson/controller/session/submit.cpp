@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 
 #include "teson/base/append.h"
+#include "teson/base/counted.h"
 #include "teson/base/file_exists.h"
 #include "teson/base/hash.h"
 #include "teson/console/output.h"
@@ -113,8 +114,8 @@ Result<ExitStatus> print_dry_run(const job::Config& given, const SessionOptions&
     fmt::print("{}", text);
     return ExitStatus::done;
   }
-  fmt::print("# {} replicas of {} workers on {}\n", config.cluster.replicas,
-             config.cluster.workers_per_replica(),
+  fmt::print("# {} of {} on {}\n", counted(config.cluster.replicas, "replica"),
+             counted(config.cluster.workers_per_replica(), "worker"),
              hosts.count > 0 ? fmt::format("{} nodes", hosts.count) : "this host");
   if (hosts.count == 0) return ExitStatus::done;
   TESON_TRY_VOID(listen_address(hosts));

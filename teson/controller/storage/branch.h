@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <optional>
 #include <stop_token>
 #include <string>
@@ -9,15 +10,14 @@
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 
+namespace teson::data {
+class PreparedCorpus;
+}
+
 namespace teson::cluster {
 
-/// A *branch* is a run that begins with another run's checkpoint, its *origin*. That run is only
-/// read. This file in the branch's folder has three lines: the step, the other run's folder, and
-/// the argument of --start-from.
-inline constexpr const char* origin_file = "origin";
-
-/// Begins one branch, in two calls. A branch has begun once it has its checkpoint, so the same
-/// command completes what a killed one has left.
+/// Begins one branch (job/origin.h), and only reads its origin. A branch has begun once it has its
+/// checkpoint, so the same command completes what a killed one has left.
 class Branch {
  public:
   /// Returns nothing if the run of `config` has begun from there, and so only resumes. `invalid` if
@@ -26,16 +26,25 @@ class Branch {
 
   /// The origin's configuration in the branch's folder, whose choices the branch keeps.
   const job::Config& before() const { return before_; }
-  /// Gives the folder the origin's tokens, and its record of the model.
+  const job::Config& origin() const { return origin_.config; }
+  std::int64_t step() const { return static_cast<std::int64_t>(origin_.entry.id.step); }
+  /// A *stage* is a branch with another corpus, batch size or validation data.
+  bool is_stage() const { return is_stage_; }
+
+  /// Gives the folder the origin's record of the model, and its tokens unless this is a stage.
   Result<void> take_inputs(const job::RunFolderOptions& options) const;
-  /// Gives it the checkpoint, and the records up to that step. `config` has kept those choices.
-  Result<void> begin(const job::Config& config, const job::RunFolderOptions& options,
+  /// `invalid` unless `config`, which has kept the origin's choices, can go on from there.
+  Result<void> check(const job::Config& config) const;
+  /// Gives the locked folder the checkpoint, and the records up to its step. `corpus` is that of a
+  /// stage, and else null.
+  Result<void> begin(const job::Config& config, const data::PreparedCorpus* corpus,
                      const std::stop_token& stop) const;
 
  private:
   FoundCheckpoint origin_;
   std::string from_;
   job::Config before_;
+  bool is_stage_ = false;
 };
 
 /// Whether the run is a branch that has taken no step of its own.

@@ -152,15 +152,16 @@ Result<void> check_checkpoint_name(const std::string& name) {
               name);
 }
 
-Result<fs::path> keep_checkpoint(const fs::path& checkpoint, const fs::path& run,
-                                 const std::string& name) {
-  TESON_TRY_VOID(check_checkpoint_name(name));
+fs::path folder_of_name(const fs::path& run, const std::string& name) {
+  return run / saved_folder / name;
+}
+
+Result<void> keep_checkpoint(const fs::path& checkpoint, const fs::path& folder) {
   if (is_url(checkpoint))
     return fail(ErrorKind::invalid, "a checkpoint in a bucket cannot be named; export it instead");
   TESON_TRY(const auto reader, checkpoint::Reader::open(checkpoint));
   const checkpoint::Meta& meta = reader.meta();
   const checkpoint::Id id{meta.incarnation, meta.step};
-  const fs::path folder = run / saved_folder / name;
   TESON_TRY_VOID(make_folders(folder));
   checkpoint::SystemDisk disk;
   TESON_TRY(const auto earlier, checkpoints_in(folder));
@@ -173,7 +174,7 @@ Result<fs::path> keep_checkpoint(const fs::path& checkpoint, const fs::path& run
       TESON_TRY_VOID(disk.rename(entry.path, checkpoint::removing_name(entry.path)));
   }
   TESON_TRY_VOID(checkpoint::Store(folder, disk).clean_stale());
-  return folder;
+  return {};
 }
 
 }  // namespace teson::cluster

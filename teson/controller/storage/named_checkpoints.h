@@ -20,11 +20,12 @@ struct FoundCheckpoint {
 /// a name. It reads no arrays. `invalid` says which checkpoints there are.
 Result<FoundCheckpoint> find_checkpoint(const std::string& text);
 
-/// `invalid` unless `name` can name a checkpoint.
+/// `invalid` unless a command line can tell `name` from a step.
 Result<void> check_checkpoint_name(const std::string& name);
-/// Keeps the checkpoint in RUN/saved/NAME, in the place of an earlier one. Returns that folder.
-Result<std::filesystem::path> keep_checkpoint(const std::filesystem::path& checkpoint,
-                                              const std::filesystem::path& run,
-                                              const std::string& name);
+/// RUN/saved/NAME.
+std::filesystem::path folder_of_name(const std::filesystem::path& run, const std::string& name);
+/// Links the checkpoint into `folder`, whole or not at all, and then removes any other from there.
+Result<void> keep_checkpoint(const std::filesystem::path& checkpoint,
+                             const std::filesystem::path& folder);
 
 }  // namespace teson::cluster

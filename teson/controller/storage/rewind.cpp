@@ -19,6 +19,7 @@
 #include "teson/console/output.h"
 #include "teson/controller/storage/resume.h"
 #include "teson/job/config_keys.h"
+#include "teson/job/logged_metrics.h"
 #include "teson/job/parameter_groups.h"
 #include "teson/job/public_config.h"
 #include "teson/job/records.h"
@@ -124,7 +125,11 @@ class Rewinder {
     TESON_TRY_VOID(storage.sync_folder(root_));
     TESON_TRY_VOID(copy_records_until(step, paths_, paths_));
     TESON_TRY_VOID(disk_.remove(paths_.summary()));
-    TESON_TRY_VOID(record(step, describe_amendments(saved, config_)));
+    const std::string changes = describe_amendments(saved, config_);
+    TESON_TRY_VOID(record_rewind(paths_, step, changes));
+    console::tell(
+        "rewind: to step {}; {}\n        checkpoints from that step on are kept in '{}'\n", step,
+        changes, (root_ / archive_).string());
     TESON_TRY_VOID(write_file_atomic(paths_.config(), job::to_toml(config_)));
     TESON_TRY_VOID(disk_.remove(paths_.dir / rewind_marker));
     return disk_.sync_folder(paths_.dir);
@@ -176,20 +181,6 @@ class Rewinder {
     return disk_.rename(partial, paths_.dir / archive_);
   }
 
-  Result<void> record(std::int64_t step, const std::string& changes) const {
-    const job::EventRecord event{.kind = job::EventKind::rewound,
-                                 .wall_ns = wall_ns(),
-                                 .at = now(),
-                                 .step = step,
-                                 .cause = changes};
-    TESON_TRY(auto events, job::RecordWriter::open(paths_.events()));
-    TESON_TRY_VOID(events.write(event));
-    console::tell(
-        "rewind: to step {}; {}\n        checkpoints from that step on are kept in '{}'\n", step,
-        event.cause, (root_ / archive_).string());
-    return events.sync();
-  }
-
   const job::Config& config_;
   const job::RunPaths paths_;
   const fs::path root_;
@@ -204,6 +195,12 @@ Result<void> check_amendments(const job::Config& saved, const job::Config& confi
                               std::int64_t step) {
   for (const auto& difference : job::config_difference(saved, config)) {
     if (is_amendment(*job::find_key(difference.key))) continue;
+    if (difference.key == "script.lanes") {
+      return fail(ErrorKind::invalid,
+                  "the global batch must stay the same, so give --torchrun-ranks {}, as the "
+                  "checkpoint's run has",
+                  difference.left);
+    }
     return fail(ErrorKind::invalid, "{} cannot change from {} to {}; {}", difference.key,
                 difference.left, difference.right,
                 job::is_script(config) ? "give the same value, or start a new run"
@@ -242,6 +239,26 @@ Result<void> copy_records_until(std::int64_t step, const job::RunPaths& from,
                                 const job::RunPaths& to) {
   TESON_TRY_VOID(copy_lines_until(step, from.metrics(), to.metrics(), job::parse_step_record));
   return copy_lines_until(step, from.ledger(), to.ledger(), job::parse_ledger_line);
+}
+
+Result<void> copy_logged_metrics_until(std::int64_t step, const job::RunPaths& from,
+                                       const job::RunPaths& to) {
+  const fs::path source = job::logged_metrics_path(from), copy = job::logged_metrics_path(to);
+  if (!file_exists(source)) return {};
+  TESON_TRY_VOID(make_folders(copy.parent_path()));
+  return copy_lines_until(step, source, copy, job::parse_logged_metrics);
+}
+
+Result<void> record_rewind(const job::RunPaths& paths, std::int64_t step,
+                           const std::string& changes) {
+  const job::EventRecord event{.kind = job::EventKind::rewound,
+                               .wall_ns = wall_ns(),
+                               .at = now(),
+                               .step = step,
+                               .cause = changes};
+  TESON_TRY(auto events, job::RecordWriter::open(paths.events()));
+  TESON_TRY_VOID(events.write(event));
+  return events.sync();
 }
 
 std::string rewind_archive(std::size_t number) {

@@ -35,6 +35,12 @@ std::string describe_amendments(const job::Config& saved, const job::Config& con
 /// Replaces the metrics and the ledger of `to` by those that `from` has up to `step`.
 Result<void> copy_records_until(std::int64_t step, const job::RunPaths& from,
                                 const job::RunPaths& to);
+/// The same for logged/metrics.jsonl, if `from` has it.
+Result<void> copy_logged_metrics_until(std::int64_t step, const job::RunPaths& from,
+                                       const job::RunPaths& to);
+/// Adds the event by which the report marks a rewind to `step`. The run must not be training.
+Result<void> record_rewind(const job::RunPaths& paths, std::int64_t step,
+                           const std::string& changes);
 
 /// The name of the folders that hold what the rewind of this number, from 1, has abandoned.
 std::string rewind_archive(std::size_t number);

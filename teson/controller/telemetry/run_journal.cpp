@@ -1,17 +1,14 @@
 #include "teson/controller/telemetry/run_journal.h"
 
 #include <algorithm>
-#include <fstream>
 #include <utility>
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <nlohmann/json.hpp>
 
 #include "teson/base/counted.h"
-#include "teson/base/file.h"
-#include "teson/base/json.h"
 #include "teson/controller/recovery_policy.h"
+#include "teson/job/logged_metrics.h"
 #include "teson/job/size_event.h"
 #include "teson/report/progress.h"
 
@@ -303,12 +300,10 @@ void RunJournal::evaluated(std::int64_t step, double loss, std::span<const doubl
   evaluated_ = step;
   write({.kind = EventKind::evaluation, .step = step, .loss = loss});
   if (entries.empty() || entries.size() != config_.data.validation.size()) return;
-  nlohmann::ordered_json line = {{"step", step}};
+  job::LoggedMetrics losses{.step = step, .values = {}};
   for (std::size_t i = 0; i < entries.size(); ++i)
-    line["metrics"]["validation: " + config_.data.validation[i]] = entries[i];
-  const std::filesystem::path folder = job::run_dir(config_) / "logged";
-  if (make_folders(folder))
-    std::ofstream(folder / "metrics.jsonl", std::ios::app) << dump_json(line) + '\n';
+    losses.values["validation: " + config_.data.validation[i]] = entries[i];
+  (void)job::log_metrics({job::run_dir(config_)}, losses);  // The run goes on without a chart.
 }
 
 void RunJournal::checkpoint(const job::CheckpointReport& report) {

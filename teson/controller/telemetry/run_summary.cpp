@@ -118,8 +118,9 @@ Result<std::string> RunSummary::take_ledger(const job::LedgerCheck& check) {
     return check.complete() ? "" : "the ledger is incomplete: " + check.problems.front();
   summary_.samples_planned = check.samples_planned;
   summary_.samples_used = check.samples_used;
-  // The ledger takes a function's batch for batch.sequences samples; workers count the real ones.
-  if (!config_.data.function.empty()) {
+  // The ledger takes the batch of a function, or of an earlier stage, for the configured one.
+  // Workers count the real samples.
+  if (!config_.data.function.empty() || !config_.data.drawn.empty()) {
     summary_.samples_used = summary_.tokens / batch.sequence_length;
     summary_.samples_planned += summary_.samples_used - check.samples_used;
   }

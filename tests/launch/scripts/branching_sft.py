@@ -1,8 +1,10 @@
 """TRL's SFTTrainer. Arguments: the output folder, the rate, and a checkpoint to resume from."""
 
+import os
 import sys
 
 import datasets
+import peft
 import transformers
 import trl
 
@@ -36,6 +38,7 @@ trainer = trl.SFTTrainer(
     "model",
     arguments,
     train_dataset=datasets.Dataset.from_list(rows),
+    peft_config=peft.LoraConfig(r=2, task_type="CAUSAL_LM") if os.getenv("LORA") else None,
     callbacks=[NewRate()] * len(checkpoint),
 )
 trainer.train(resume_from_checkpoint=checkpoint[0] if checkpoint else None)

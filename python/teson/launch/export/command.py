@@ -128,6 +128,14 @@ def _write_training_state(stored: StoredModule, folder: Path) -> list[str]:
     return names
 
 
+def _batch_advice(stored: StoredModule) -> str:
+    """A Trainer with another batch would resume at another place in the data, and not say so."""
+    settings = stored.reader.skeleton.get("settings", {})
+    if count := settings.get("the Trainer's gradient_accumulation_steps"):
+        return f". For the run's batch, processes x gradient_accumulation_steps must be {count}"
+    return ""
+
+
 def export(
     checkpoint: Path, folder: Path, attribute: str | None, dtype: str, merges: bool, is_whole: bool
 ) -> str:
@@ -144,7 +152,7 @@ def export(
         else:
             advice = _write_tensors(stored, partial, _DTYPES[dtype])
         if is_whole and not merges and (names := _write_training_state(stored, partial)):
-            advice += f". To train on, it has {', '.join(names)}"
+            advice += f". To train on, it has {', '.join(names)}{_batch_advice(stored)}"
         for path in partial.iterdir():
             descriptor = os.open(path, os.O_RDONLY)
             os.fsync(descriptor)

@@ -30,9 +30,9 @@ class Phase(enum.StrEnum):
     PASS = PHASE + "forward and backward"
     OTHER_ITEM = PHASE + "evaluation, job.map and job.once"
     LOADING = PHASE + "data loading"
-    BOOKKEEPING = PHASE + "teson: tracking state, copying gradients"
+    BOOKKEEPING = PHASE + "teson: state and gradients"
     BOUNDARY = PHASE + "teson: checkpoint, admitting replicas"
-    ROUND = WAIT + "other workers, all-reduce and vote"
+    ROUND = WAIT + "other workers"
 
 
 class Recorder:

@@ -35,6 +35,10 @@ inline bool uses_transformers(const job::Config& config) {
   return config.model.module == job::transformers_module;
 }
 
+inline bool begins_stage(const Draft& draft) {
+  return draft.branch && draft.branch->is_stage();
+}
+
 struct GpuRequest {
   int nodes = 1;
   int gpus_per_node = 0;
@@ -96,8 +100,10 @@ Result<void> choose_packing(Draft& draft);
 
 /// For batch.fit_conversations in a new run. `invalid` if the base model's context is too short.
 Result<void> fit_conversations(Draft& draft);
-/// Lets a new run whose train.init_from is a run go on in each source that both have.
+/// Lets a stage, or a new run whose train.init_from is a run, go on in each source that both have.
 Result<void> follow_earlier_stage(Draft& draft);
+/// A stage gets its checkpoint only now, so that a mistake in its data can still be corrected.
+Result<void> begin_stage(const Draft& draft);
 /// Builds a Python model once in a child process, exports it into job::model_dir if the compiler
 /// can serve, and prints the route. Settles train.route and what else follows from the model and
 /// its data.

@@ -9,13 +9,8 @@ import torch
 import transformers as hf
 
 CONFIGS = {
-    "neox": lambda: hf.GPTNeoXConfig(
-        vocab_size=50304, hidden_size=2560, intermediate_size=10240, num_attention_heads=32
-    ),
-    "olmo": lambda: hf.Olmo2Config(
-        vocab_size=100352, hidden_size=3072, intermediate_size=8192, num_attention_heads=24
-    ),
     "phi": hf.Phi3Config,
+    "stablelm": hf.StableLmConfig,
     "starcoder": lambda: hf.Starcoder2Config(sliding_window=None),
 }
 

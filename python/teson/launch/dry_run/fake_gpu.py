@@ -17,6 +17,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from teson.launch.compat import FAKE_TENSORS, Original
 
+# Autocast runs these in fp32 on a GPU, but not on a CPU, so the tensors that they save are larger.
+_FP32_ON_GPUS = (
+    "layer_norm group_norm softmax.int log_softmax.int softplus pow.Tensor_Scalar exp log rsqrt"
+).split()
 # A real parameter maps to the fake one that has replaced it, and each fake one to None.
 _fakes: Any = WeakIdKeyDictionary()
 
@@ -78,5 +82,7 @@ def install() -> None:
     def convert(_original: Original, parameter: Tensor, converted: Tensor) -> None:
         parameter.data = converted  # Module.to() cannot swap a tensor that has weak references.
 
+    for name in _FP32_ON_GPUS:
+        torch.library.register_autocast(f"aten::{name}", "cpu", torch.float32)
     nn.modules.module.register_module_parameter_registration_hook(make_fake)
     _OnCpu().__enter__()  # type: ignore[no-untyped-call]

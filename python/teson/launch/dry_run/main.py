@@ -128,7 +128,7 @@ def main() -> None:
     adapt_saving()
     fake_gpu.install()
     run.install()
-    hooks = {
+    hooks: dict[str, Callable[[Any], None]] = {
         "transformers.training_args": _adapt_arguments,
         "transformers.modeling_utils": _adapt_loss,
     }

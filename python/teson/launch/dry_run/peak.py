@@ -36,7 +36,6 @@ class Microbatch(TorchDispatchMode):
         self._parameters = parameters
         self._shards = shards
         self._trained = [each for each in parameters if each.requires_grad]
-        self._shapes = {each.shape for each in self._trained}
         self._window = usual_window(_elements(parameters), window_mb)
         self._weights = weakref.WeakSet(each.untyped_storage() for each in parameters)
         self._counted = weakref.WeakSet(self._weights)
@@ -56,9 +55,7 @@ class Microbatch(TorchDispatchMode):
         result = operator(*args, **kwargs or {})
         weights = [each for each in _tensors(args) if each.untyped_storage() in self._weights]
         is_gathered = self._shards > 1 and bool(weights)
-        is_cast = self._shards > 1 and operator is torch.ops.aten._to_copy.default
-        if is_cast and not weights and result.shape in self._shapes:
-            self._counted.add(result.untyped_storage())  # A gradient travels before its cast.
+        is_cast = operator is torch.ops.aten._to_copy.default
         for storage in (each.untyped_storage() for each in _tensors(result)):
             if is_gathered and is_cast:
                 self._weights.add(storage)  # The owner casts, and only a use gathers the result.

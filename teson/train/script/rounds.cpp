@@ -296,7 +296,8 @@ Result<void> Rounds::at_boundary() {
     const auto reclaimed = checkpointer_.reclaim_state();
     checkpointer_.recall_state();
     TESON_TRY_VOID(reclaimed);
-    if (may_raise) TESON_TRY_VOID(checkpointer_.wait());
+    // A shard that raised after its own part would end the others before they have written theirs.
+    if (may_raise && holders_.leads()) TESON_TRY_VOID(replica_.group().agree(checkpointer_.wait()));
   }
   if (!holders_.is_connected() || committed_in_ != holders_.epoch().epoch) return {};
   if (holders_.has_learners()) {

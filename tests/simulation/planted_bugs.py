@@ -95,6 +95,8 @@ BUGS = {
 }
 # These are looked for in jobs of `teson launch`.
 SCRIPT_BUGS = {
+    "a shard raises before the others have saved the last good step": [
+        ("teson/train/script/rounds.cpp", "replica_.group().agree(checkpointer_.wait())", "checkpointer_.wait()")],
     "guard: a new leader skips the block that it has waited for": [
         ("teson/train/script/rounds.cpp", "if (!is_level || holders_.leads()) return is_level;",
          "if (!is_level || holders_.leads()) return is_level && !is_new_epoch_;")],

@@ -16,7 +16,7 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("shards", LAYOUTS)
-@pytest.mark.parametrize("model", ["phi", "stablelm", "starcoder"])
+@pytest.mark.parametrize("model", ["gemma", "mistral", "phi", "stablelm", "starcoder"])
 def test_the_estimate_is_within_a_tenth_of_the_peak(case, model, shards):
     command = [SCRIPTS / "large_trainer.py", model, *LAYOUTS[shards]]
     options = [f"--shards={shards}", f"--torchrun-ranks={shards}"]

@@ -9,6 +9,10 @@ import torch
 import transformers as hf
 
 CONFIGS = {
+    "gemma": lambda: hf.GemmaConfig(
+        hidden_size=2048, intermediate_size=16384, num_attention_heads=8, num_key_value_heads=1
+    ),
+    "mistral": hf.MistralConfig,
     "phi": hf.Phi3Config,
     "stablelm": hf.StableLmConfig,
     "starcoder": lambda: hf.Starcoder2Config(sliding_window=None),

@@ -72,8 +72,10 @@ class Microbatch(TorchDispatchMode):
         if self._highest_before_gradients is None:
             self._highest_before_gradients = self._highest
             self._highest = self._alive
-        if self._shards > 2 and parameter.dtype != torch.float32:  # It is reduced in an fp32 copy.
-            self._highest = max(self._highest, self._alive + _FP32 * parameter.numel())
+        if self._shards > 1 and parameter.dtype != torch.float32:
+            # It is reduced in an fp32 copy. Of two shards, the owner widens the other's too.
+            size = _FP32 if self._shards > 2 else parameter.itemsize + 2 * _FP32
+            self._highest = max(self._highest, self._alive + size * parameter.numel())
         if self._frees:
             parameter.grad = None
 

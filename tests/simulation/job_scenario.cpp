@@ -189,11 +189,7 @@ void JobScenario::run_controller() {
   if (end.kind == job::EndKind::completed) end_ = end;
   // A script goes on once it is no longer told where to stop.
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
-  if (const auto last_good = script_ ? script_->fix_bug(end.reason) : std::nullopt) {
-    if (cluster::newest_checkpoint_step(config_) != *last_good)
-      fault(fmt::format("a bug has ended the run, but its step {} is not saved", *last_good));
-    return;
-  }
+  if (script_ && script_->fix_bug(config_, end.reason)) return;
   if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_) &&
       !are_all_struck(config_, broken_hosts_, hosts_ + spares_))
     fault("a session fails: " + end.reason);
@@ -305,10 +301,6 @@ std::string JobScenario::summary() const {
 
 void JobScenario::tell(const std::string& line) {
   story_ += fmt::format("{:9.4f} {}\n", to_seconds(now().time_since_epoch()) - 3600, line);
-}
-
-void JobScenario::fault(std::string text) {
-  faults_.push_back(std::move(text));
 }
 
 }  // namespace teson::simulation

@@ -104,7 +104,7 @@ class JobScenario {
   void count_traffic();
 
   void tell(const std::string& line);
-  void fault(std::string text);
+  void fault(std::string text) { faults_.push_back(std::move(text)); }
 
   sim::Scheduler& scheduler_;
   CounterRandom random_;

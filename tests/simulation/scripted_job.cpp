@@ -11,6 +11,7 @@
 #include "teson/base/check.h"
 #include "teson/base/contains.h"
 #include "teson/base/thread.h"
+#include "teson/controller/storage/resume.h"
 #include "teson/job/serves_calls.h"
 #include "teson/quorum/rules.h"
 #include "teson/sim/draw.h"
@@ -74,15 +75,17 @@ void ScriptedJob::draw_flaw(std::uint64_t seed, job::Config& config) {
   }
 }
 
-std::optional<std::int64_t> ScriptedJob::fix_bug(const std::string& reason) {
-  if (!bug_ || bug_->is_fixed || !contains(reason, "the same exception twice")) return std::nullopt;
+bool ScriptedJob::fix_bug(const job::Config& config, const std::string& reason) {
+  if (!bug_ || bug_->is_fixed || !contains(reason, "the same exception twice")) return false;
   bug_->is_fixed = true;
   std::int64_t steps = 0, last_good = 0;
   for (const ScriptCall& call : std::span(calls_).first(bug_->call)) {
     if (call.kind == ScriptCall::Kind::step) ++steps;
     if (call.kind == ScriptCall::Kind::boundary) last_good = steps;
   }
-  return last_good;
+  const std::int64_t saved = cluster::newest_checkpoint_step(config);
+  TESON_CHECK(saved == last_good, "the last good step is not saved", saved, last_good);
+  return true;
 }
 
 Duration ScriptedJob::first_step_delay() const {

@@ -37,9 +37,9 @@ class ScriptedJob {
   bool loses_state() const { return lost_ != LostState::none; }
 
   bool has_had_bug() const { return bug_.has_value(); }
-  /// The user's answer to a failed session. If the bug has ended it, fixes the bug, and returns the
-  /// step of the last boundary before it, which must have been saved.
-  std::optional<std::int64_t> fix_bug(const std::string& reason);
+  /// If the bug has ended a session, checks that the last boundary before it is saved, fixes the
+  /// bug, and returns true.
+  bool fix_bug(const job::Config& config, const std::string& reason);
 
   /// Comes first in a worker. Some are so late that the others begin without them.
   void delay_start() const;

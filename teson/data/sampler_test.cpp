@@ -214,7 +214,7 @@ TEST(Mixture, goes_on_in_each_part_where_earlier_stages_have_left_it) {
     const std::size_t tokens = samples + 1 + (options.parts.empty() ? 0 : 5001);
     const Sampler sampler = Sampler::make(counting_stream(tokens), options).value();
     const std::uint64_t first = sampler.first_step();
-    for (const SampleId id : draw(sampler, first, first + steps)) {
+    for (const SampleId id : draw(sampler, first, steps)) {
       if (id.index < samples && id.epoch == 0) {
         ASSERT_TRUE(seen.insert(id.index).second);
       }

@@ -17,9 +17,9 @@ struct LedgerPlan {
   std::int64_t steps = 0;
   int lanes = 0;  ///< 0: each step has its own, as in a script; no samples are counted
   std::int64_t samples_per_lane = 0;
-  std::int64_t inherited_steps = 0;  ///< of a branch; its origin may have had another batch
   /// The planned hash of a lane's samples; may be empty: hashes are then not compared.
   std::function<std::uint64_t(std::int64_t step, int lane)> sample_hash = {};
+  std::int64_t inherited_steps = 0;  ///< of a branch; its origin may have had another batch
 };
 
 struct LedgerCheck {

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 
 import on_gpus
 import pytest
@@ -57,12 +58,14 @@ def test_shards_have_the_same_hash(case, transport):
 
 
 @pytest.mark.parametrize(
-    ("phases", "shards", "transport"),
-    [(PHASES[:3], 1, "nccl"), (PHASES[3:], 1, "nccl"), (PHASES[1:3], 1, "staged")]
-    + [(PHASES[:2], 2, "nccl")],
+    ("phase", "shards", "transport"),
+    [(phase, 1, "nccl") for phase in PHASES]
+    + [(phase, 1, "staged") for phase in PHASES[1:3]]
+    + [(phase, 2, "nccl") for phase in PHASES[:2]],
 )
-def test_a_kill_in_each_phase_keeps_the_hash(case, phases, shards, transport):
-    kills, sets = on_gpus.kills_in(phases), [*WAITING, "checkpoint.every=2"]
+def test_a_kill_in_each_phase_keeps_the_hash(case, phase, shards, transport):
+    """A job has one kill, since a second might come before the replacement has caught up."""
+    kills, sets = on_gpus.kills_in([phase]), [*WAITING, "checkpoint.every=2"]
     layout = {"replicas": 2, "options": [f"--shards={shards}"], "transport": transport}
     run = launch(case, "run", TRAINER, sets=sets, inject=kills, **layout)
     on_gpus.assert_transport(run, transport)
@@ -156,7 +159,10 @@ def test_an_operator_without_a_deterministic_kernel_trains_through_a_kill_and_a_
 )
 def test_a_mistake_names_the_scripts_line_and_blames_no_host(case, mistake):
     run = on_gpus.start_script(case, "run", [LOOP, mistake], replicas=2).wait(on_gpus.SECONDS)
-    assert run.status in (1, 2) and f"# {mistake.upper()}" in run.text(), run.text()[-6000:]
+    last = run.text().splitlines()[-1]
+    assert run.status in (1, 2) and re.search(r"loop.py:\d+, in train", last), run.text()[-6000:]
+    # As under plain Python, an assert is raised only by a later call of the GPU.
+    assert "# MEMORY" in run.text() if mistake == "memory" else "device-side assert" in last
     on_gpus.assert_blames_no_host(run)
 
 

@@ -35,7 +35,8 @@ def rows(*columns):
 
 model = llama(size)
 options = dict(output_dir="out", learning_rate=1e-3 if size == "tiny" else 1e-4, report_to=[])
-options |= dict(max_steps=8, logging_steps=1, disable_tqdm=True, save_strategy="no")
+options["max_steps"] = 8 if size == "tiny" else 32
+options |= dict(logging_steps=1, disable_tqdm=True, save_strategy="no")
 options |= dict(per_device_train_batch_size=2, gradient_accumulation_steps=2)
 more = dict(processing_class=tokenizer, callbacks=[PrintLoss()])
 if kind == "dpo":

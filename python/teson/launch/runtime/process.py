@@ -38,6 +38,8 @@ CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
 # A faulty host does not cause these errors.
 _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
 _DEVICE_FAULT = re.compile(r"\b(CUDA|HIP|NCCL|cuDNN|cuFFT) error")
+# The rest of torch's text on a lack of memory, up to the script's line that `words_of` adds.
+_ALLOCATOR_FIGURES = re.compile(r"\. GPU .*?(?= \([^()]+:\d+, in |$)")
 
 
 class Process:
@@ -116,7 +118,7 @@ class Process:
 
     def fail(self, error: BaseException) -> NoReturn:
         """Reports `error` and ends the process. The run ends too, unless a restart might help."""
-        error = refusal_behind(error) or error
+        error = refusal_behind(error) or _first_device_fault(error)
         if isinstance(error, Unsupported):
             message = (
                 f"{error}. If the script works under torchrun, `teson torchrun --nproc-per-node "
@@ -142,7 +144,7 @@ class Process:
         is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
         is_mistake |= self.is_following and isinstance(error, _PROGRAM_ERRORS)
         if type(error).__name__ == "OutOfMemoryError" and self.memory_advice:
-            message = f"{message.partition('. GPU ')[0]}. {self.memory_advice}"
+            message = f"{_ALLOCATOR_FIGURES.sub('', message)}. {self.memory_advice}"
             is_mistake |= self.may_not_fit
         elif CHECKED_EPOCH_STEPS and isinstance(error, subprocess.CalledProcessError):
             message += ". In a check, a program may not change files; skip it if TESON_CHECK is set"
@@ -168,6 +170,15 @@ class Process:
                     self.fail(error)
 
         return call
+
+
+def _first_device_fault(error: BaseException) -> BaseException:
+    """After a device-side assert every call of the GPU fails, also those that clean up."""
+    while (earlier := error.__context__) and _DEVICE_FAULT.search(str(error)):
+        if not _DEVICE_FAULT.search(str(earlier)):
+            break
+        error = earlier
+    return error
 
 
 def worker() -> Process:

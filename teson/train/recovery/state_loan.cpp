@@ -52,7 +52,7 @@ checkpoint::Source StateLoan::lend(std::vector<std::span<const std::byte>> parts
     });
   };
   return {bytes, std::move(read)};
-}
+}  // NOLINT(clang-analyzer-cplusplus.NewDeleteLeaks): the source owns `access`.
 
 std::uint64_t StateLoan::unread_bytes() const {
   return shared_->unread_bytes;

@@ -124,10 +124,7 @@ Result<KernelModule> KernelModule::load(const Runtime& gpu, std::string_view sou
   made.driver_ = api;
   std::vector<std::string> options;  // hipRTC compiles for the current device by itself
   if (!is_hip) {
-    constexpr int capability_major = 75, capability_minor = 76;  // cudaDeviceAttr
-    int major = 0, minor = 0;
-    gpu.call(gpu.device_get_attribute, &major, capability_major, gpu.device);
-    gpu.call(gpu.device_get_attribute, &minor, capability_minor, gpu.device);
+    const auto [major, minor] = gpu.capability();
     options.push_back(fmt::format("--gpu-architecture=sm_{}{}", major, minor));
   }
   TESON_TRY(const CompiledKernels compiled,

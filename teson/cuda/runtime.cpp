@@ -61,6 +61,14 @@ void Runtime::check(int status) const {
   throw DeviceError(fmt::format("{} error: {}", is_hip ? "HIP" : "CUDA", get_error_string(status)));
 }
 
+std::pair<int, int> Runtime::capability() const {
+  constexpr int capability_major = 75, capability_minor = 76;  // cudaDeviceAttr
+  std::pair<int, int> found;
+  call(device_get_attribute, &found.first, capability_major, device);
+  call(device_get_attribute, &found.second, capability_minor, device);
+  return found;
+}
+
 std::string Runtime::bus_id(int number) const {
   std::array<char, 64> id{};
   if (device_get_bus_id(id.data(), id.size() - 1, number) == 0) return id.data();

@@ -3,6 +3,7 @@
 #include <cstddef>
 #include <stdexcept>
 #include <string>
+#include <utility>
 
 #include "teson/base/error.h"
 #include "teson/base/shared_library.h"
@@ -47,6 +48,8 @@ struct Runtime {
     select();
     check(function(arguments...));
   }
+  /// The compute capability of `device`, such as {9, 0}.
+  std::pair<int, int> capability() const;
   /// Names a GPU alike in all processes of this machine, however they number their visible GPUs.
   std::string bus_id(int number) const;
 

@@ -15,6 +15,7 @@
 #include "teson/base/shared_library.h"
 #include "teson/cuda/claims.h"
 #include "teson/cuda/nccl_api.h"
+#include "teson/job/train_version.h"
 
 namespace teson::engine {
 namespace {
@@ -140,6 +141,7 @@ Result<c10::Device> take_device(const job::TrainSection& settings) {
   context.setDeterministicFillUninitializedMemory(false);  // only costs time: nobody reads it
   context.setAllowTF32CuBLAS(false);
   context.setAllowTF32CuDNN(false);
+  if (settings.version < job::cudnn_attention_version) context.setSDPUseCuDNN(false);
   return device;
 }
 

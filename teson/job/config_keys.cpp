@@ -393,7 +393,7 @@ std::vector<ConfigKey> train_keys() {
       KEY(train.plain_build, free, any,
           "Recorded by a run that began without a train.route; do not set it.", "false"),
       KEY(train.version, free, whole(1, newest_train_version),
-          "Recorded by the run; do not set it.", "that of the run, or else 4"),
+          "Recorded by the run; do not set it.", "that of the run, or else 5"),
       KEY(train.evaluate_batches, free, whole(0, 1 << 20),
           "Validation microbatches per checkpoint, evaluated in the background; 0 disables."),
       KEY(train.nan_limit, plan, whole(1, 1 << 20),

@@ -44,6 +44,7 @@ AttentionOutputs flash_forward(const Tensor& queries, const Tensor& keys, const 
   const AttentionInputs in{queries, keys, values, host_positions, window, scale};
   check_attention(in);
   if (queries.is_meta()) return empty_attention_outputs(in);
+  if (suits_cudnn(in)) return cudnn_attention(in);
   return has_fused_kernel(queries) ? fused_attention(in) : tiled_attention(in);
 }
 
@@ -55,6 +56,7 @@ AttentionGradients flash_backward(const Tensor& gradient, const Tensor& queries,
   const AttentionInputs in{queries, keys, values, host_positions, window, scale, Balanced};
   check_attention(in);
   if (queries.is_meta()) return empty_attention_gradients(in);
+  if (suits_cudnn(in)) return cudnn_attention_backward(in, {mixed, log_sums}, gradient);
   return has_fused_kernel(queries) ? fused_attention_backward(in, {mixed, log_sums}, gradient)
                                    : tiled_attention_backward(in, {mixed, log_sums}, gradient);
 }

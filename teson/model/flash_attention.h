@@ -10,8 +10,10 @@
 namespace teson::model {
 
 /// Causal attention as GPUs compute it. It is differentiable, runs on any device, never waits for
-/// the device, and its memory is linear in T. Off the CPU, bf16 with a head size that is a multiple
-/// of 8, up to 256, uses libtorch's FlashAttention-2 (Dao, 2023). All else uses tiled matmuls.
+/// the device, and its memory is linear in T, beside cuDNN's bounded workspace.
+/// Off the CPU, bf16 with a head size that is a multiple
+/// of 8, up to 256, uses libtorch's FlashAttention-2 (Dao, 2023), or cuDNN where
+/// cuda::CudnnAttention takes the shape. All else uses tiled matmuls.
 ///
 /// `queries` and the result are [B, heads, T, size]; `keys` and `values` are [B, kv heads, T,
 /// size]. Any strides are accepted, but inputs that are contiguous as [B, T, heads, size] are not

@@ -1,4 +1,4 @@
-"""`teson torchrun` and `teson run` on GPUs."""
+"""`teson torchrun`, `teson run` and the kernels of attention on GPUs."""
 
 import re
 
@@ -6,7 +6,7 @@ import actor_programs
 import on_gpus
 import pytest
 import torchrunning
-from on_gpus import SCRIPTS, finish, needs_real_gpu, plain
+from on_gpus import IS_REAL, SCRIPTS, finish, needs_real_gpu, plain
 
 pytestmark = pytest.mark.soak
 
@@ -38,3 +38,10 @@ def test_a_device_side_assert_under_torchrun_blames_no_host(case):
 def test_a_generator_pulls_the_weights_of_a_sharded_learner(case):
     run = actor_programs.start(case, SCRIPTS / "learner.py", env=on_gpus.environment())
     assert "has followed" in actor_programs.finish(case, run, seconds=on_gpus.SECONDS)
+
+
+def test_attention_agrees_with_float64_and_repeats_its_bits(case):
+    text = plain(case, SCRIPTS / "attention.py", *([1000, "large"] if IS_REAL else [1]))
+    kernels = dict(re.findall(r"LENGTH (\d+) (\w+)", text))
+    assert kernels.pop("500") == "flash", text
+    assert set(kernels.values()) == {"cudnn" if "CAPABILITY 9" in text else "flash"}, text

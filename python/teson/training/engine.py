@@ -11,6 +11,7 @@ from teson.training.loss import count_value
 from teson.moe import routing
 from teson.training.models.batch_checks import RepeatedBatch
 from teson.training.models.batches import open_batches
+from teson.common.attention import use_cudnn_attention
 from teson.common.devices import open_device, tensor_at
 from teson.training.models.hooks.sharding import Sharding
 from teson.training.models.hooks.buckets import Buckets
@@ -26,6 +27,7 @@ from teson.common.problems import InputError
 from teson.common.vector_math import choose_vector_kernels
 
 CPU = torch.device("cpu")
+CUDNN_ATTENTION_VERSION = 5  # job::cudnn_attention_version
 
 
 class Engine:
@@ -55,6 +57,8 @@ class Engine:
 
     def place(self, place):
         self.device = open_device(place.device.decode())
+        if self.device.type == "cuda" and (self.settings["train.version"] or 1) >= CUDNN_ATTENTION_VERSION:
+            use_cudnn_attention()
         self.weights.place(place, self.device)
         self.constants = [ConstantBuffer(buffer) for buffer in self.buffers if buffer not in self.averages]
         self.gradients = Gradients(self.weights.trained + self.weights.averaged, self.device)

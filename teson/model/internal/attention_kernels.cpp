@@ -30,6 +30,11 @@ std::vector<std::int64_t> AttentionInputs::document_offsets() const {
   return offsets;
 }
 
+at::Tensor token_major(const at::Tensor& tensor) {
+  const at::Tensor dense = tensor.transpose(1, 2).contiguous();
+  return dense.storage_offset() * dense.element_size() % 16 == 0 ? dense : dense.clone();
+}
+
 AttentionOutputs empty_attention_outputs(const AttentionInputs& in) {
   const at::IntArrayRef sizes = in.queries.sizes();
   const auto wide = in.queries.options().dtype(at::toOpMathType(in.queries.scalar_type()));

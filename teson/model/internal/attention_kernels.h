@@ -27,6 +27,9 @@ using AttentionOutputs = std::tuple<at::Tensor, at::Tensor>;
 /// The gradients of the queries, keys and values.
 using AttentionGradients = std::tuple<at::Tensor, at::Tensor, at::Tensor>;
 
+/// [B, heads, T, size] as a contiguous [B, T, heads, size] that is aligned to 16 bytes.
+at::Tensor token_major(const at::Tensor& tensor);
+
 /// Uninitialized results with the strides that both implementations return.
 AttentionOutputs empty_attention_outputs(const AttentionInputs& in);
 AttentionGradients empty_attention_gradients(const AttentionInputs& in);
@@ -34,6 +37,12 @@ AttentionGradients empty_attention_gradients(const AttentionInputs& in);
 /// These call aten::_flash_attention_forward and _backward, which libtorch has for GPUs only.
 AttentionOutputs fused_attention(const AttentionInputs& in);
 AttentionGradients fused_attention_backward(const AttentionInputs& in, const AttentionOutputs& out,
+                                            const at::Tensor& gradient);
+
+/// These call cuDNN, if `suits_cudnn`.
+bool suits_cudnn(const AttentionInputs& in);
+AttentionOutputs cudnn_attention(const AttentionInputs& in);
+AttentionGradients cudnn_attention_backward(const AttentionInputs& in, const AttentionOutputs& out,
                                             const at::Tensor& gradient);
 
 /// These compute one block of queries at a time, in fp32 or double, without atomic additions.

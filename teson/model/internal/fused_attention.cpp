@@ -60,9 +60,7 @@ std::vector<FlashLaunch> launches_of(const AttentionInputs& in) {
 
 // [B, heads, T, size] becomes [B, T, heads, size], or [B·T, heads, size] for packed documents.
 at::Tensor to_kernel_layout(const at::Tensor& tensor, const AttentionInputs& in) {
-  at::Tensor dense = tensor.transpose(1, 2).contiguous();
-  // The kernels load 16 bytes at a time.
-  if (dense.storage_offset() * dense.element_size() % 16 != 0) dense = dense.clone();
+  const at::Tensor dense = token_major(tensor);
   return in.packed() ? dense.flatten(0, 1) : dense;
 }
 

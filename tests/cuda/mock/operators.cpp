@@ -9,6 +9,7 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/ops/_flash_attention_forward.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/ScopeExit.h>
@@ -100,7 +101,7 @@ Stack attention(const c10::FunctionSchema& schema, const Stack& in) {
   if (const auto left = get("window_size_left").toOptional<std::int64_t>(); left >= 0)
     scores.add_(q.new_ones({q.size(2), k.size(2)}).triu(-*left).log());
   const Tensor p = scores.softmax(-1).masked_fill(scores.isneginf(), 0);
-  if (!schema.name().ends_with("backward")) return {p.matmul(v)};
+  if (!schema.name().ends_with("backward")) return {p.matmul(v), scores.logsumexp(-1)};
   const Tensor g = in[0].toTensor().to(at::kFloat), dp = g.matmul(v.mT());
   const Tensor ds = p.mul(dp.sub(dp.mul(p).sum(-1, true)));
   const auto folded = [&](const Tensor& t) { return t.unflatten(1, {-1, shared}).sum(2); };
@@ -128,8 +129,22 @@ Stack flash_attention(const c10::FunctionSchema& schema, const Stack& in) {
     one = attention(schema, one);
     for (std::size_t i = 0; i < out.size(); ++i)
       part(out[i]).copy_(one[i].toTensor());
+    if (!is_backward && !is_packed) out.push_back(one[1]);
   }
   return out;
+}
+
+// cuDNN's forward pass has FlashAttention's results, but its log-sum-exp has four axes.
+void cudnn_attention(const c10::OperatorHandle& op, Stack* stack) {
+  const Stack in = torch::jit::pop(*stack, op.schema().arguments().size());
+  TORCH_CHECK(in[3].isNone(), "the mock's cuDNN takes no mask");
+  const auto tokens_first = [&](int i) { return in[i].toTensor().transpose(1, 2); };
+  const std::int64_t queries = tokens_first(0).size(1), keys = tokens_first(1).size(1);
+  const auto [output, log_sums, state, unused, mask] = at::_flash_attention_forward(
+      tokens_first(0), tokens_first(1), tokens_first(2), {}, {}, queries, keys, in[5].toDouble(),
+      in[6].toBool(), false, in[8].toOptional<double>());
+  torch::jit::push(*stack, output.transpose(1, 2), log_sums.unsqueeze(-1), Tensor(), Tensor(),
+                   queries, keys, state, unused, Tensor());
 }
 
 // cuDNN's has other arguments than the CPU's, and a workspace.
@@ -300,6 +315,8 @@ const bool is_registered = [] {
   for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
     if (const auto op = dispatcher.findSchema(name); op && needs_wrapper(*op)) {
       auto kernel = c10::KernelFunction::makeFromBoxedFunctor(std::make_unique<Wrapper>(*op));
+      if (name.name == "aten::_scaled_dot_product_cudnn_attention")
+        kernel = c10::KernelFunction::makeFromBoxedFunction<&cudnn_attention>();
       new auto(dispatcher.registerImpl(name, c10::DispatchKey::CUDA, kernel, {}, nullptr, "mock"));
     }
   }

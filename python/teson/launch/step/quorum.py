@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from teson.common.attention import use_cudnn_attention
 from teson.common.devices import has_nondeterministic_attention, open_device, tensor_at
 from teson.common.encoding.arrays import MEMORY
 from teson.launch import Refusal
@@ -85,6 +86,7 @@ class Quorum(Workers):
         self._library = process.library
         self._named = set()
         notes.release_waiting()
+        self.replayed_step = process.replayed_step
         self.device = self._open_device()
         config = process.settings
         self.replicas = config["cluster.replicas"]
@@ -94,7 +96,6 @@ class Quorum(Workers):
         self.lanes_max = config["batch.lanes"]
         self.expert_parallel = config["cluster.expert_parallel"]
         self.router_bias_rate = config["train.router_bias_rate"]
-        self.replayed_step = process.replayed_step
         self.sharding: ParameterSharding | None = None
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)
@@ -134,6 +135,9 @@ class Quorum(Workers):
             kind = "privateuseone" if os.environ.get("TESON_DEVICE_PLUGIN") else "cuda"
             device = open_device(f"{kind}:{self._library.teson_script_claim_gpu()}")
             self._torch_calls = TorchCalls(device).table(self._process)
+            # A run of an earlier release keeps FlashAttention, whose rounding is not cuDNN's.
+            if is_deterministic() and notes.agree("cudnn attention", lambda: not self._has_begun()):
+                use_cudnn_attention()
         self._library.teson_script_open_device(self._torch_calls)
         return device
 
@@ -298,10 +302,12 @@ class Quorum(Workers):
         self._end_rehearsal_if_over()
         self._flush_warnings(self.leads)
 
+    def _has_begun(self) -> bool:
+        return bool(self.replayed_step) or notes.path_of("workers", per_session=False).exists()
+
     def first_version(self) -> int:
-        has_begun = self.replayed_step or notes.path_of("workers", per_session=False).exists()
         # The note is named after version 1, which stored True in the note.
-        return notes.agree("rounds_embeddings", lambda: 0 if has_begun else Version.LATEST)
+        return notes.agree("rounds_embeddings", lambda: 0 if self._has_begun() else Version.LATEST)
 
     def first_count(self) -> int:
         count = int(os.environ.get("TESON_CHECK") or self.items_at_once)

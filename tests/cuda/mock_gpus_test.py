@@ -63,7 +63,7 @@ def test_a_full_gpu_keeps_the_bits_of_plain_python(case):
 
 
 @pytest.mark.alone  # It expects the first GPUs to be free.
-def test_settings_are_the_scripts_but_no_kernel_is_chosen_by_timing(case):
+def test_settings_are_the_scripts_and_all_workers_take_one_tuned_kernel(case):
     command = [LOOP, "settings", "autotuned"]
     run = launch(case, "run", command, WAITING, {"nvml_error": 1}, replicas=2)
     settings = "tf32 deterministic=True warn_only=True benchmark=False flash=1"

@@ -1,5 +1,6 @@
 """`teson launch` on GPUs."""
 
+import hashlib
 import json
 import random
 import re
@@ -88,6 +89,16 @@ def test_padding_lora_and_checkpointing_keep_their_hash_through_a_kill(case):
     run = launch(case, "run", command, **KILLED)
     assert sha_of(run, 1) == sha_of_one_worker(case, *command)
     assert_follows_plain_python(case, run, command)
+
+
+@needs_real_gpu("cubin")
+def test_the_fused_loss_follows_plain_python_and_keeps_its_hash_through_a_kill(case):
+    command = [*TRAINER, "wide", "padded"]
+    run = launch(case, "run", command, **KILLED)
+    name = hashlib.blake2b(b"'fused loss'", digest_size=12).hexdigest()
+    assert (run.folder / f"notes/{name}.json").read_text() == "true"
+    assert sha_of(run, 1) == sha_of(launch(case, "shards", command, **SHARDED))
+    assert_follows_plain_python(case, run, command, tolerance=2e-3)
 
 
 def test_expandable_segments_keep_the_hash(case, monkeypatch):
@@ -191,13 +202,3 @@ def test_a_public_model_trains_as_under_plain_python(case, number):
     assert sha_of(run) and len(losses_in(run.text())) == len(losses_in(text)) == 3
     if "with dropout" not in text:
         assert losses_in(run.text())[0] == pytest.approx(losses_in(text)[0], rel=1e-3)
-
-
-@needs_real_gpu("model of this size")
-def test_trl_trains_a_llama_of_1b_parameters_through_a_kill(case):
-    arguments = {"replicas": 2, "inject": ["kill:replica=1,step=3"]}
-    with on_gpus.alone_on_the_gpus():
-        run = on_gpus.start_script(case, "run", [TRL, "sft", "1b"], **arguments)
-        assert sha_of(on_gpus.finish(run, seconds=30), 1)
-    print(losses := losses_in(run.text()))
-    assert losses[-1] < losses[0] - 1

@@ -6,7 +6,7 @@ import subprocess
 import on_gpus
 import pytest
 from baselines import baseline
-from harness import SOURCE, TESON
+from harness import TESON
 from on_device import mesh
 from on_gpus import IS_REAL, PHASES, SCRIPTS, losses_of, needs_real_gpu, sha_of, train
 
@@ -117,19 +117,3 @@ def test_random_faults_on_nccl_lose_no_step(case, kind):
     assert len(summary["failures"]) >= count and summary["steps_lost"] == 0, run.text()
     expected = train(case, "one", [*job, *ALONE, f"train.steps={summary['steps']}"])
     assert summary["weights_sha256"] == sha_of(expected)
-
-
-@needs_real_gpu("model of this size")
-def test_a_llama_of_1b_parameters_learns_real_text_through_a_kill(case):
-    pages = sorted((SOURCE / "docs").glob("*/*.md"))
-    (case.folder / "manual.txt").write_text("".join(page.read_text() for page in pages))
-    sizes = dict(hidden=2048, layers=16, heads=32, kv_heads=8, feed_forward=8192, context=1024)
-    job = [*(f"model.{key}={value}" for key, value in sizes.items()), "data.corpus=manual.txt"]
-    job += ["data.vocabulary=4096", "batch.sequence_length=1024", "batch.lanes=2"]
-    job += ["train.steps=24", "train.fused_kernels=true", "optimizer.learning_rate=3e-4"]
-    job += ["cluster.replicas=2", "checkpoint.every=0"]
-    with on_gpus.alone_on_the_gpus():
-        run = on_gpus.start_training(case, "run", job, inject=["kill:replica=1,step=3"])
-        assert sha_of(on_gpus.finish(run, seconds=30), 1)
-    print(losses := losses_of(run))
-    assert losses[-1] < losses[0] - 1

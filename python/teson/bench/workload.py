@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import fcntl
+import itertools
 import json
 import os
 import pathlib
@@ -22,7 +23,7 @@ SHAPE = {
     "feed_forward": "intermediate_size",
     "vocabulary": "vocab_size",
 }
-_KERNELS_SHOWN = 30
+_KERNELS_SHOWN, _GAPS_SHOWN = 30, 12
 
 
 class Workload(NamedTuple):
@@ -107,21 +108,35 @@ class StepClock:
         elif self._steps == self._workload.steps:
             torch.cuda.synchronize()
             self._profiler.stop()
-            self._path.with_name("profile.txt").write_text(_kernels(self._profiler.events()))
+            events = self._profiler.events()
+            kernels = [
+                x for x in events if x.device_type.name == "CUDA" and not x.is_user_annotation
+            ]
+            self._path.with_name("profile.txt").write_text(f"{_times(kernels)}\n{_gaps(kernels)}")
 
 
-def _kernels(events: list[Any]) -> str:
+def _times(kernels: list[Any]) -> str:
     """Returns a table of a step's kernels by their time."""
     times: dict[str, float] = collections.defaultdict(float)
     counts: collections.Counter[str] = collections.Counter()
-    for event in events:
-        if event.device_type.name == "CUDA" and not event.is_user_annotation:
-            times[event.name] += event.device_time / 1000 / PROFILED_STEPS
-            counts[event.name] += 1
+    for kernel in kernels:
+        times[kernel.name] += kernel.device_time / 1000 / PROFILED_STEPS
+        counts[kernel.name] += 1
     lines = [f"{sum(times.values()):8.2f} ms {counts.total() // PROFILED_STEPS:6} kernels in all"]
     for name in sorted(times, key=times.__getitem__, reverse=True)[:_KERNELS_SHOWN]:
         lines.append(f"{times[name]:8.2f} ms {counts[name] // PROFILED_STEPS:6} {name[:160]}")
     return "\n".join(lines)
+
+
+def _gaps(kernels: list[Any]) -> str:
+    """Returns a table of the GPU's idle time in a step, by the kernels before and after it."""
+    times: dict[str, float] = collections.defaultdict(float)
+    for before, after in itertools.pairwise(sorted(kernels, key=lambda x: x.time_range.start)):
+        idle_us = max(0, after.time_range.start - before.time_range.end)
+        times[f"{before.name[:90]} -> {after.name[:90]}"] += idle_us / 1000 / PROFILED_STEPS
+    longest = sorted(times, key=times.__getitem__, reverse=True)[:_GAPS_SHOWN]
+    lines = [f"{times[name]:8.2f} ms {name}" for name in longest]
+    return "\n".join([f"{sum(times.values()):8.2f} ms idle in all", *lines])
 
 
 def arguments() -> tuple[pathlib.Path, Workload]:

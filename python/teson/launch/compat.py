@@ -143,7 +143,8 @@ TRITON = Dependency(
     "triton",
     "3.3 to 3.9",
     {
-        "triton.runtime.autotuner:Autotuner": "__init__= self.do_bench",
+        "triton.runtime.autotuner:Autotuner": "__init__= _bench= self.do_bench self.cache "
+        "self.base_fn",
         "triton.runtime.jit:KernelInterface": "__getitem__=",
     },
     without="workers may tune their kernels differently, and an audit may blame a healthy GPU",

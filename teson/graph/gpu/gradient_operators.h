@@ -1,7 +1,5 @@
 #pragma once
 
-#include <cstdint>
-
 #include <ATen/core/dispatch/Dispatcher.h>
 
 // Operators that write a parameter's gradient, which may be fp32 or bf16. The value is the same.
@@ -12,8 +10,7 @@ namespace teson::graph::gpu {
 c10::OperatorHandle write_product_operator();
 
 /// teson::add_rows_(rows, tokens, padding, scales, gradient) adds aten::embedding_dense_backward to
-/// a gradient. It allocates one of `table_slices` slices of the table's columns at a time.
+/// a gradient. It touches only the rows of the tokens, and allocates two copies of those.
 c10::OperatorHandle add_rows_operator();
-inline constexpr std::int64_t table_slices = 8;
 
 }  // namespace teson::graph::gpu

@@ -1,11 +1,13 @@
 #include "teson/graph/internal/call_work.h"
 
 #include <algorithm>
+#include <optional>
 #include <set>
 #include <string_view>
 #include <vector>
 
 #include "teson/base/contains.h"
+#include "teson/cuda/cudnn_attention.h"
 #include "teson/graph/gpu/gpu_region.h"
 #include "teson/graph/gpu/gradient_operators.h"
 #include "teson/graph/internal/call_plan.h"
@@ -86,10 +88,24 @@ std::int64_t gradient_workspace(const Graph& graph, const Node& node) {
   const bool adds_rows = node.op == gpu::add_rows_operator();
   if (!adds_rows && node.op != gpu::write_product_operator()) return 0;
   const Value& gradient = graph.at(node.adds_to.front());
-  const at::ScalarType dtype = graph.at(operands_of(node).front()).dtype;
-  const auto bytes = gradient.elements() * element_bytes(dtype);
-  if (adds_rows) return bytes / gpu::table_slices;
-  return gradient.dtype == dtype ? 0 : bytes;
+  const Value& first = graph.at(operands_of(node).front());
+  if (adds_rows)
+    return first.elements() * (element_bytes(first.dtype) + element_bytes(gradient.dtype));
+  return gradient.dtype == first.dtype ? 0 : gradient.elements() * element_bytes(first.dtype);
+}
+
+// The shape of an attention that a Hopper GPU leaves to cuDNN.
+std::optional<cuda::AttentionShape> shape_for_cudnn(const Graph& graph, const Node& node) {
+  const Value& queries = graph.at(node.argument("queries").values.front());
+  const cuda::AttentionShape shape{queries.sizes[0], queries.sizes[1],
+                                   graph.at(node.argument("keys").values.front()).sizes[1],
+                                   queries.sizes[2], queries.sizes[3]};
+  const std::int64_t window = node.argument("window").constant.toInt();
+  const bool is_causal_only =
+      node.argument("host_positions").is_none() && (window == 0 || window >= shape.length);
+  if (queries.dtype != at::kBFloat16 || !is_causal_only || !cuda::CudnnAttention::takes(shape))
+    return std::nullopt;
+  return shape;
 }
 
 }  // namespace
@@ -115,6 +131,7 @@ plan::PassWork work_of(const Graph& graph, const Node& node) {
 
 // FlashAttention's deterministic backward pass (flash_api.cpp) keeps an fp32 copy of dQ for each
 // block of a head, and dK and dV for every query head. Of packed rows, the worst case counts.
+// cuDNN's keeps the scores' gradient instead of dQ. The larger counts, since the GPU chooses.
 std::int64_t workspace_of(const Graph& graph, const Node& node) {
   constexpr std::int64_t multiprocessors = 132, block = 128, documents_max = 256;
   if (!node.adds_to.empty()) return gradient_workspace(graph, node);
@@ -133,6 +150,8 @@ std::int64_t workspace_of(const Graph& graph, const Node& node) {
        ++count)
     bytes = std::max(bytes, sums(count, std::min(count, rows) * length + block * count));
   const bool shares_heads = graph.at(node.argument("keys").values.front()).sizes[1] < heads;
+  if (const auto shape = shape_for_cudnn(graph, node))
+    bytes = std::max(bytes, cuda::CudnnAttention::score_bytes(*shape));
   return bytes + (shares_heads ? 4 * queries.elements() : 0);
 }
 

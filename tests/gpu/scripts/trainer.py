@@ -20,7 +20,8 @@ def row(index):
     return dict(input_ids=ids, attention_mask=mask.long(), labels=ids.masked_fill(~mask, -100))
 
 
-model = llama(attn_implementation="flex_attention" if "flex" in has else "sdpa")
+attention = "flex_attention" if "flex" in has else "sdpa"
+model = llama("wide" if "wide" in has else "tiny", attn_implementation=attention)
 model.config.use_cache = False
 if "lora" in has:
     import peft

@@ -8,9 +8,11 @@ from types import ModuleType
 from typing import Any
 
 from teson.common.imports import AfterImport
-from teson.launch.compat import BITSANDBYTES, CAUSAL_LOSS, TRITON, Original
+from teson.launch.compat import BITSANDBYTES, CAUSAL_LOSS, Original
 from teson.launch.runtime import process
 from teson.notices import Cost, show
+
+from . import triton
 
 
 def adapt_gpu_libraries() -> None:
@@ -22,9 +24,9 @@ def adapt_gpu_libraries() -> None:
     if process.is_deterministic():
         # FlashAttention ignores torch's switch for deterministic algorithms.
         os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")
-        hooks["triton.runtime.autotuner"] = _adapt_autotuner
+        hooks["triton.runtime.autotuner"] = triton.adapt_autotuner
     if process.current and process.current.shards > 1:
-        hooks["triton.runtime.jit"] = _adapt_launches
+        hooks["triton.runtime.jit"] = triton.adapt_launches
     AfterImport(hooks)
 
 
@@ -35,44 +37,6 @@ def _adapt_models(modeling_utils: ModuleType) -> None:
     causal_loss.adapt()
     if process.is_deterministic():
         attention.register(modeling_utils.ALL_ATTENTION_FUNCTIONS)
-
-
-def _adapt_launches(_: ModuleType) -> None:
-    """Passes gathered weights to Triton's kernels.
-
-    Otherwise a kernel's call of `data_ptr()` would keep the weights gathered for the whole step."""
-
-    @TRITON.wrap("triton.runtime.jit:KernelInterface.__getitem__")
-    def with_grid(original: Original, kernel: object, grid: object) -> Callable[..., Any]:
-        from teson.launch.tensor.sharded_tensor import full_tensor
-
-        def launch(*arguments: Any, **keywords: Any) -> object:
-            run = original(kernel, grid)
-            return run(
-                *map(full_tensor, arguments),
-                **{name: full_tensor(value) for name, value in keywords.items()},
-            )
-
-        return launch
-
-
-def _adapt_autotuner(_: ModuleType) -> None:
-    """Makes Triton's autotuner take the first configuration that runs.
-
-    Workers that time their kernels choose differently, and the differing results would look like
-    faulty hardware."""
-
-    def run_untimed(kernel: Callable[[], object], **_: object) -> list[float]:
-        kernel()
-        return [0.0] * 3  # the median time and two quantiles
-
-    @TRITON.wrap("triton.runtime.autotuner:Autotuner.__init__")
-    def initialize(
-        original: Original, tuner: Any, /, *arguments: object, **keywords: object
-    ) -> None:
-        original(tuner, *arguments, **keywords)
-        tuner.do_bench = run_untimed
-        tuner.cache_results = False  # Since 3.4, Triton can keep timings on disk.
 
 
 def _adapt_optimizers(_: ModuleType) -> None:

@@ -22,7 +22,7 @@ from teson.launch.files.one_writer import writer
 from teson.launch.files.open_logs import OpenLogs, without_logs
 from teson.launch.profiling import recorder
 from teson.launch.profiling.recorder import Phase
-from teson.launch.runtime import determinism, native, notes, settings
+from teson.launch.runtime import determinism, kernels, native, notes, settings
 from teson.launch.runtime.heap import map_large_blocks
 from teson.launch.runtime.journals import blocks, rollback
 from teson.launch.runtime.process import (
@@ -135,8 +135,7 @@ class Quorum(Workers):
             kind = "privateuseone" if os.environ.get("TESON_DEVICE_PLUGIN") else "cuda"
             device = open_device(f"{kind}:{self._library.teson_script_claim_gpu()}")
             self._torch_calls = TorchCalls(device).table(self._process)
-            # A run of an earlier release keeps FlashAttention, whose rounding is not cuDNN's.
-            if is_deterministic() and notes.agree("cudnn attention", lambda: not self._has_begun()):
+            if kernels.takes_newest() and is_deterministic():
                 use_cudnn_attention()
         self._library.teson_script_open_device(self._torch_calls)
         return device
@@ -302,12 +301,11 @@ class Quorum(Workers):
         self._end_rehearsal_if_over()
         self._flush_warnings(self.leads)
 
-    def _has_begun(self) -> bool:
-        return bool(self.replayed_step) or notes.path_of("workers", per_session=False).exists()
-
     def first_version(self) -> int:
         # The note is named after version 1, which stored True in the note.
-        return notes.agree("rounds_embeddings", lambda: 0 if self._has_begun() else Version.LATEST)
+        return notes.agree(
+            "rounds_embeddings", lambda: 0 if kernels.has_begun() else Version.LATEST
+        )
 
     def first_count(self) -> int:
         count = int(os.environ.get("TESON_CHECK") or self.items_at_once)

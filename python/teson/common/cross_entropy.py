@@ -68,7 +68,7 @@ def _launch(
         logits = logits.clone(memory_format=torch.contiguous_format)
     arrays = logits, targets.contiguous(), *statistics.contiguous()
     call = _Logits(tuple(map(Tensor.data_ptr, arrays)), (*logits.shape, ignored))
-    stream = torch.get_device_module(logits.device).current_stream().cuda_stream
+    stream = torch._C._cuda_getCurrentRawStream(logits.device.index)
     if error := kernel(
         logits.device.index, ctypes.byref(call), *map(Tensor.data_ptr, others), stream
     ):

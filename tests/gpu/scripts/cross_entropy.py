@@ -8,8 +8,8 @@ from torch.nn import functional
 from teson.common import cross_entropy
 from teson.common.devices import open_device
 
+assert cross_entropy.can_load(torch.device(sys.argv[1]))
 device = open_device(sys.argv[1])
-assert cross_entropy.can_load(device)
 torch.manual_seed(0)
 # Rows that are aligned or not, shorter than a block of threads or longer, and with a large offset.
 for columns, offset, ignored in [(8, 0, -100), (1001, 0, 3), (4104, 300, -100), (9001, -300, -1)]:

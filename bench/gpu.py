@@ -67,10 +67,15 @@ ROWS = {
 }
 
 
+def one_lane(workload: Workload) -> list[str]:
+    """One GPU accumulates gradients in microbatches, which need no second fp32 gradient."""
+    return ["batch.lanes=1", f"batch.microbatches={workload.accumulation}"]
+
+
 def measure(workload: Workload, side: str, folder: Path) -> Outcome | None:
     try:
         if side == "teson train":
-            outcome = sides.train_own(workload, folder)
+            outcome = sides.train_own(workload, folder, one_lane(workload))
         elif side == "compiled":
             outcome = sides.train_peer(workload, folder)
         else:
@@ -86,7 +91,8 @@ def measure(workload: Workload, side: str, folder: Path) -> Outcome | None:
 
 
 def planned(workload: Workload, folder: Path) -> Outcome:
-    plan = json.loads(output_of("plan", *sides.own_job(workload, folder), "--json"))
+    job = sides.own_job(workload, folder, one_lane(workload))
+    plan = json.loads(output_of("plan", *job, "--json"))
     return Outcome(plan["step_s"], plan["peak_bytes_per_rank"])
 
 

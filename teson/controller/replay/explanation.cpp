@@ -81,8 +81,10 @@ Json worst_samples(const Json& findings) {
   return samples;
 }
 
+// A script's split microbatch has no gradient norm, since no worker has its whole gradient.
 std::string figure(const Json& of, const char* field) {
-  if (of.at(field).is_number()) return fmt::format("{:#.5g}", of[field].get<double>());
+  if (!of.contains(field)) return "-";
+  if (of[field].is_number()) return fmt::format("{:#.5g}", of[field].get<double>());
   return of.value("targets", 1) == 0 ? "-" : "not finite";
 }
 

@@ -184,6 +184,7 @@ def keywords(step, lane, microbatch):
 
 nanogpt = NanoGpt
 llama = functools.partial(causal, "llama", **DECODER)
+ungrouped_llama = functools.partial(llama, num_key_value_heads=4)
 large_llama = functools.partial(
     causal,
     "llama",

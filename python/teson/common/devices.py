@@ -6,7 +6,7 @@ import ctypes
 import os
 import pathlib
 import runpy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -47,6 +47,22 @@ def tensor_at(
         return torch.frombuffer((ctypes.c_ubyte * size).from_address(address), dtype=dtype)
     storage: Any = torch._C._construct_storage_from_data_pointer(address, device, size)
     return torch.empty(0, dtype=dtype, device=device).set_(storage, 0, (elements,), (1,))
+
+
+def start_fetch(tensors: Sequence[torch.Tensor]) -> Callable[[], list[torch.Tensor]]:
+    """Starts to copy tensors to host memory, and returns a function that returns the copies.
+
+    That function waits once for each GPU, and not for kernels that are queued in between."""
+    copies = [each.to("cpu", non_blocking=each.is_cuda) for each in tensors]
+    gpus = {each.device for each in tensors if each.is_cuda}
+    events = [torch.cuda.current_stream(gpu).record_event() for gpu in gpus]
+
+    def finish() -> list[torch.Tensor]:
+        for event in events:
+            event.synchronize()
+        return copies
+
+    return finish
 
 
 def host_chunks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:

@@ -23,7 +23,7 @@ from typing import Any
 import numpy
 import torch
 
-from teson.common.devices import host_chunks
+from teson.common.devices import host_chunks, start_fetch
 from teson.common.encoding import codec, names
 from teson.launch import ProcessRole, Refusal
 from teson.launch.state.variables import ATOMS
@@ -34,6 +34,7 @@ from teson.program import hash_function
 
 Digests = dict[str, int]  # by the name of what was digested
 TensorNames = dict[torch.Tensor, str]  # tensors by identity, with their names for messages
+Copies = dict[int, torch.Tensor]  # in host memory, by the id of their original
 Numbers = dict[int, Any]  # the values of tensors with one element, by their ids
 Read = Callable[[int, int, int, int], None]  # part, offset, address, size
 MODEL_PARTS = torch.nn.Module, torch.Tensor
@@ -210,30 +211,38 @@ def stamp(value: object) -> int:
         return 0
 
 
-def on_host(value: object) -> Any:
-    """Returns a copy of `value` with small GPU tensors on the CPU. Each stream is synced once."""
-    streams = set()
+def start_copies(value: object) -> Callable[[], Copies]:
+    """Works like `start_fetch`, for the small GPU tensors in nested containers.
 
-    def fetch(leaf: Any) -> Any:
-        is_plain = type(leaf) is torch.Tensor and leaf.layout == torch.strided
-        if not (is_plain and leaf.is_cuda and leaf.nbytes <= _PINNED_BYTES_MAX):
-            return leaf
-        streams.add(torch.cuda.current_stream(leaf.device))
-        return dense(leaf).to("cpu", non_blocking=True)
+    The result lacks the tensors that have been written to since."""
+
+    def mark(tensor: torch.Tensor) -> object:
+        return tensor.data_ptr(), tensor.is_inference() or tensor._version
 
     try:
-        copied = map_leaves(fetch, value)
+        on_gpus = [x for x in leaves_of(value) if type(x) is torch.Tensor and x.is_cuda]
     except RecursionError:  # It contains itself.
-        return value
-    for stream in streams:
-        stream.synchronize()
-    return copied
+        on_gpus = []
+    small = [x for x in on_gpus if x.layout == torch.strided and x.nbytes <= _PINNED_BYTES_MAX]
+    finish = start_fetch(list(map(dense, small)))
+    marks = list(map(mark, small))
+    return lambda: {id(x): new for x, new, old in zip(small, finish(), marks) if mark(x) == old}
+
+
+def on_host(value: object) -> Any:
+    """Returns `value` with small GPU tensors on the CPU."""
+    finish = start_copies(value)
+    copies = finish()
+    return map_leaves(lambda leaf: copies.get(id(leaf), leaf), value) if copies else value
 
 
 class ValueWriter:
     """Serializes a value, whose tensors must not change meanwhile. Errors call it `subject`."""
 
-    def __init__(self, value: object, subject: str, keeps_shards: bool = False) -> None:
+    def __init__(
+        self, value: object, subject: str, keeps_shards: bool = False, copies: Copies | None = None
+    ) -> None:
+        self._copies = copies or {}
         self._tensors: list[torch.Tensor] = []
         self._owned: list[torch.Tensor] = []
         self._ends: dict[int, int] | None = collections.Counter() if keeps_shards else None
@@ -263,7 +272,7 @@ class ValueWriter:
             offsets = tuple(self._ends[owner] for owner in owners)
             offset = offsets if len(owners) > 1 else offsets[0]
             return dataclasses.replace(slot, offset=offset, owner=leaf.backing.owner)
-        self._tensors.append(leaf)
+        self._tensors.append(self._copies.get(id(leaf), leaf))
         self.size += leaf.numel() * leaf.element_size()
         return slot
 

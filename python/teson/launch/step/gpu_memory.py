@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import mmap
 import weakref
 from collections.abc import Iterable
@@ -11,9 +12,9 @@ from typing import Any
 
 import torch
 
-from teson.common.devices import tensor_at
 from teson.launch import Refusal
 from teson.launch.compat import TORCH_SWAPPING
+from teson.launch.tensor.layouts import Geometry
 from teson.notices import Cost, show
 
 from .rounds import LaneBuffer, Workers
@@ -27,8 +28,8 @@ STATE_SHARE_MAX = 0.6  # The rest is for activations.
 _NEARLY_FULL_SHARE = 0.75
 # `give_back` needs torch 2.13. With an older torch, `.grad` has to be a copy of the sum.
 CAN_BORROW = TORCH_SWAPPING.is_met()
-# This dict maps each borrowed storage to the summed gradient, and so keeps the sum alive.
-_borrowed: weakref.WeakKeyDictionary[Any, torch.Tensor] = weakref.WeakKeyDictionary()
+# This dict maps each storage of a Loan to the lent buffer, and so keeps that buffer alive.
+_borrowed: weakref.WeakKeyDictionary[Any, list[torch.Tensor]] = weakref.WeakKeyDictionary()
 _copies: list[Any] = []  # the events that follow asynchronous copies to the host
 
 
@@ -49,19 +50,35 @@ def _allocated_bytes(device: torch.device) -> Any:
     return torch.cuda.memory_stats_as_nested_dict(device)["allocated_bytes"]["all"]
 
 
-def borrow(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """Rounds a part of the sum to `dtype` in place, and returns that part with its own storage."""
-    gradient = tensor_at(summed.data_ptr(), summed.numel(), dtype, summed.device).view_as(summed)
-    if dtype != summed.dtype:
-        gradient.copy_(summed.to(dtype))
-    _borrowed[gradient.untyped_storage()] = summed
-    return gradient.detach()
+class Loan:
+    """Tensors within a gradient buffer, each with a storage of its own, for use as `.grad`.
+
+    They can be made while the GPU is busy, since they hold no memory until `begin`."""
+
+    def __init__(self, buffer: torch.Tensor, parts: dict[int, tuple[int, Geometry]]) -> None:
+        """Each of the `parts` is an offset in `buffer`, and a dense layout."""
+        self.address = buffer.data_ptr()
+        self._buffers: list[torch.Tensor] = []
+        self._tensors: dict[int, torch.Tensor] = {}
+        device = buffer.device
+        for key, (offset, (shape, strides, _, dtype)) in parts.items():
+            storage: Any = torch._C._construct_storage_from_data_pointer(
+                self.address + 4 * offset, device, math.prod(shape) * dtype.itemsize
+            )
+            _borrowed[storage] = self._buffers
+            self._tensors[key] = buffer.new_empty(0, dtype=dtype).set_(storage, 0, shape, strides)
+
+    def begin(self, buffer: torch.Tensor) -> dict[int, torch.Tensor]:
+        """Returns the tensors. `buffer`, which is at `address`, lives as long as any of them."""
+        self._buffers.append(buffer)
+        return self._tensors
 
 
 def give_back() -> None:
     """Before the next step, moves the gradients that the script still holds to other memory."""
-    for storage in list(_borrowed):
-        storage._swap_data_ptr_(storage.clone())
+    for storage, buffers in list(_borrowed.items()):
+        if buffers:
+            storage._swap_data_ptr_(storage.clone())
     _borrowed.clear()
 
 

@@ -53,7 +53,8 @@ class Version:
     DEALT_SUBCLASSES = 6  # That holds for subclasses of DataLoader too.
     WHOLE_FINGERPRINTS = 7  # A witness covers all of the kept state, and its order.
     TOOLS_ONCE = 8  # The calls of GRPO's tools are rounds.
-    LATEST = TOOLS_ONCE
+    LONG_NORMS = 9  # On a GPU, the gradient's norm is taken in longer pieces.
+    LATEST = LONG_NORMS
 
 
 class GradientListener(Protocol):

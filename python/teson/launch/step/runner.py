@@ -176,6 +176,7 @@ class StepRunner:
             sharding=self.sharding,
             effects=effects,
             load=partial(self._load_input, items, effects),
+            version=self.script.version,
             is_suspect=claims["the code"] in ordering.streaks,
         )
         if not self._is_checked:

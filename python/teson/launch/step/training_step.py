@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from teson.common.devices import start_fetch
 from teson.common.imports import collect_garbage_rarely
 from teson.launch import Refusal
 from teson.launch.data import accelerators
@@ -37,6 +38,7 @@ from teson.launch.state.values import (
     change_marker,
     digest,
     is_data,
+    start_copies,
 )
 from teson.launch.tensor.sharded_tensor import owner_of
 from teson.moe import routing
@@ -76,6 +78,7 @@ class TrainingStep:
         sharding: ParameterSharding | None,
         effects: SideEffects,
         load: Callable[[Item], bool],
+        version: int,
         is_suspect: bool = False,
     ) -> None:
         """`call` names the step in messages. `function` takes the index of one of the `items`.
@@ -83,6 +86,7 @@ class TrainingStep:
         `load` loads an item's input, and returns whether that equals its owner's. A call
         `is_suspect` if it has needed its order before, and then no check is only sampled."""
         self._load = load
+        self._version = version
         self._call = call
         self._function = function
         self._items = items
@@ -108,6 +112,9 @@ class TrainingStep:
         self._values: list[Any] = []
         self._changes: list[Changes] = []
         self._total: torch.Tensor  # the sum, from `take_gradient` until `finish`
+        # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
+        is_gpu = workers.device.type == "cuda"
+        self._borrows = is_gpu and workers.may_restart and gpu_memory.CAN_BORROW
         # The sum and the results of `compute_in_order`, which the round only passes on.
         self._ordered: tuple[torch.Tensor, list[bytes]] | None = None
         self._take_later: Callable[[torch.Tensor], None] | None = None
@@ -237,6 +244,8 @@ class TrainingStep:
                 with accelerators.microbatch(item.number, changes), self._effects.calling(effects):
                     with self._earlier.microbatch(item, changes):
                         value = self._function(item.number)
+                # The host will wait for these, and go on while a GPU stores the gradients.
+                fetch_copies = start_copies(value)
                 rows = self._sparse.indices()
                 if self._is_explained:
                     is_whole = self._workers.split_degree == 1
@@ -250,14 +259,20 @@ class TrainingStep:
             totals[2:] = split_group.current.sum(totals[2:])  # the tokens of each expert
         if DOUBTS in effects:
             value = as_data(value)
+        # The sum will probably arrive in the last item's buffer. The GPU is still busy with it.
+        is_last = number + self._workers.items_at_once >= len(self._items)
+        if is_last and self._borrows and item.gradient and not self._sharding:
+            self.gradients.prepare_loan(item.gradient.flat)
         result = value, changes | effects, unused, totals, rows
-        return ValueWriter(result, f"the value of {self._call}").to_bytes()
+        return ValueWriter(result, f"the value of {self._call}", copies=fetch_copies()).to_bytes()
 
     def take_gradient(self, total: torch.Tensor, results: list[bytes]) -> StepMetrics:
         """Takes the summed gradient and the results of all items, wherever they were computed.
 
         The native side calls it once, after the vote, and owns `total`. Only `.grad` may change
         here, since an audit may still compute items from the state with which the step began."""
+        # A GPU has nothing to do until this call, so all other work comes after it.
+        fetch_norms = start_fetch([self.gradients.norms_of_pieces(total, self._version)])
         # The results are many objects, which `finish` frees. Collections in between would take
         # them for long-lived, and so cause a full collection every few steps.
         self._collect_as_usual = collect_garbage_rarely()
@@ -269,15 +284,14 @@ class TrainingStep:
             self._collect_as_usual()
             return StepMetrics(loss=math.nan, learning_rate=math.nan, is_empty=True)
         self._total = total
-        # `.grad` may overwrite the sum once the step loop has logged it and audited the step.
-        borrows = total.is_cuda and self._workers.may_restart and gpu_memory.CAN_BORROW
 
         def take(total: torch.Tensor) -> None:
             absent = self._earlier.settle(self._changes, unused)
             with self._sparse.taking(rows):
-                self.gradients.take(total, absent, borrows)
+                self.gradients.take(total, absent, self._borrows)
 
-        if borrows:
+        if self._borrows:
+            self.gradients.prepare_loan(total)
             self._take_later = take
         elif self._earlier.exist and self._may_be_discarded():  # An addition cannot be undone.
             self._total = total.clone()
@@ -286,10 +300,10 @@ class TrainingStep:
             take(total)
         if self._is_explained:
             findings.of_parameters(self.gradients.norms(total))
-        squares = self.gradients.squares(total)
-        self.gradient_digest = digest(repr(squares))
         optimizers = list(self._registry.of_type(torch.optim.Optimizer).values())
         rate = optimizers[0].param_groups[0].get("lr") if optimizers else None
+        squares = self.gradients.squares(*fetch_norms())
+        self.gradient_digest = digest(repr(squares))
         return StepMetrics(
             sum(self.losses),
             math.nan if rate is None else float(rate),

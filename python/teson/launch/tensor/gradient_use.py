@@ -1,10 +1,11 @@
-"""Observes where a script reads or assigns the `.grad` of parameters."""
+"""Observes where a script reads or assigns the `.grad` of parameters, and where autograd does."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -18,6 +19,7 @@ Observer = Callable[[torch.Tensor, torch.Tensor | None, FrameType], None]
 GRAD = vars(torch._C.TensorBase)["grad"]  # the attribute itself, which is not observed
 _CLASSES = torch.nn.Parameter, ShardedTensor
 _MACHINERY = "teson.", "torch._", "torch.fx."  # our own code, and torch's compiler
+_HOOK_KEY = -1  # torch numbers its hooks from 0.
 _observers: list[Observer] = []
 
 
@@ -57,3 +59,24 @@ def observing_gradients(observer: Observer, classes: Iterable[Any] = _CLASSES) -
         _observers.pop()
         for cls in set(patched) - set(_CLASSES):
             del cls.grad
+
+
+@contextmanager
+def after_accumulation(
+    parameters: Sequence[Any], indices: Iterable[int], hook: Callable[[int, Any], None]
+) -> Iterator[None]:
+    """Gives some parameters a last post-accumulate hook, which takes the index and the parameter.
+
+    The hook goes straight into their tables, since torch's handles take ten times as long."""
+    tables = []
+    for index in indices:
+        parameter = parameters[index]
+        if parameter._post_accumulate_grad_hooks is None:
+            parameter.register_post_accumulate_grad_hook(hook).remove()
+        tables.append(parameter._post_accumulate_grad_hooks)
+        tables[-1][_HOOK_KEY] = partial(hook, index)
+    try:
+        yield
+    finally:
+        for table in tables:
+            table.pop(_HOOK_KEY, None)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
-from functools import lru_cache, partial
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import torch
@@ -16,17 +16,17 @@ from teson.launch.state.model_index import VERSION
 from teson.launch.state.values import TensorNames
 from teson.launch.tensor.buckets import are_uniform, assign_buckets, vectors_at, views_at
 from teson.launch.tensor.elements import checksums
-from teson.launch.tensor.gradient_use import GRAD, observing_gradients
+from teson.launch.tensor.gradient_use import GRAD, after_accumulation, observing_gradients
 from teson.launch.tensor.layouts import Geometry, row_major
 from teson.launch.tensor.shard_group import Owner
 from teson.launch.tensor.sharded_tensor import full_tensor, owner_of
 
 from .. import gpu_memory
 from ..expert_routing import expert_weights
-from ..rounds import Item
+from ..rounds import Item, Version
 
-Convert = Callable[[torch.Tensor, torch.dtype], torch.Tensor]
 _NORM_ELEMENTS = 1 << 20
+_GPU_NORM_ELEMENTS = 1 << 24  # A GPU adds in a tree anyway, and waits for the host at each piece.
 _BUCKET_ELEMENTS = 1 << 18
 _GPU_BUCKET_ELEMENTS = 1 << 21
 _PLACEHOLDERS_MAX = 1 << 12
@@ -76,11 +76,11 @@ def norm_of_gradients(parameters: Iterable[torch.Tensor]) -> float:
     return math.hypot(*map(exact_norm, gradients))
 
 
-def _norms_of_pieces(vectors: Iterable[torch.Tensor]) -> Sequence[torch.Tensor]:
+def _norms_of_pieces(vectors: Iterable[torch.Tensor], length: int) -> Sequence[torch.Tensor]:
     pieces: list[torch.Tensor] = []
     for each in vectors:
-        if each.numel() > _NORM_ELEMENTS:
-            pieces += torch.split(each, _NORM_ELEMENTS)
+        if each.numel() > length:
+            pieces += torch.split(each, length)
         else:
             pieces.append(each)
     return torch._foreach_norm(pieces) if pieces else ()
@@ -97,10 +97,6 @@ def _on_first_owner(sliced: Any) -> list[torch.Tensor]:
 def _is_row_major(tensor: torch.Tensor, device: torch.device) -> bool:
     strides = row_major(tensor.shape, tensor.dtype).strides
     return (tensor.device, tensor.stride()) == (device, strides)
-
-
-def _copy(summed: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    return summed.to(dtype, copy=True)
 
 
 class FlatGradients:
@@ -131,6 +127,7 @@ class FlatGradients:
         self.elements = max(self._offsets[-1], _ALIGNMENT)
         # A GPU has no room for a large gradient twice, so each part is freed once it is stored.
         self._is_large = gpu_memory.is_large(self.elements, device)
+        self._loan: gpu_memory.Loan | None = None
 
     def layout(self) -> list[tuple[int, Owner | None]]:
         """Returns each parameter's size and owner, on which the workers must agree."""
@@ -139,10 +136,13 @@ class FlatGradients:
     def _shape_here(self, parameter: torch.Tensor) -> torch.Size:
         return parameter.shape
 
-    def _summed(self, total: torch.Tensor, index: int, convert: Convert | None) -> torch.Tensor:
-        """Returns a parameter's view of `total`, or with `convert` its gradient in its dtype."""
-        view = self._view(total, index)
-        return convert(view, self._parameters[index].dtype) if convert else view
+    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+        """Returns a parameter's view of `total`."""
+        return self._view(total, index)
+
+    def _whole(self, index: int, own: torch.Tensor) -> torch.Tensor:
+        """Returns a parameter's gradient, given this worker's part, which fills its storage."""
+        return own
 
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
         return values
@@ -165,7 +165,7 @@ class FlatGradients:
         before = list(map(_GRADIENT, self._parameters))
         for parameter, old, new in zip(self._parameters, before, gradients):
             if new is not old:
-                parameter.grad = new
+                GRAD.__set__(parameter, new)
         return before
 
     def _view(self, flat: torch.Tensor, index: int) -> torch.Tensor:
@@ -200,24 +200,23 @@ class FlatGradients:
         if item.is_first and end < self._offsets[bucket.stop]:
             flat[end : self._offsets[bucket.stop]].zero_()
 
-    @contextmanager
     def _hooking(
         self, buckets: list[range], on_complete: Callable[[range], None], checks_stream: bool
-    ) -> Iterator[None]:
+    ) -> AbstractContextManager[None]:
         """Calls `on_complete` during a backward pass for buckets that have all their gradients.
 
-        Only a bucket's first parameter has a hook. If that hook fires before the bucket is
-        complete, the hooks of other buckets check the bucket again."""
+        A bucket is checked when its first parameter gets a gradient. If it is not complete by
+        then, it is checked again with each later bucket."""
         stream = torch.cuda.current_stream() if checks_stream else None
         strayed: set[range] = set()  # The all-reduce follows only one stream.
         pending: list[range] = []
+        hooked = {i: each for each in buckets for i in (each if checks_stream else each[:1])}
 
-        def check_stream(bucket: range, _: torch.Tensor) -> None:
-            if torch.cuda.current_stream(self._device) != stream:
-                strayed.add(bucket)
-
-        def on_accumulated(own: range, _: torch.Tensor) -> None:
-            if own in strayed:
+        def on_accumulated(index: int, _: torch.Tensor) -> None:
+            own = hooked[index]
+            if checks_stream and torch.cuda.current_stream(self._device) != stream:
+                strayed.add(own)
+            if index != own.start or own in strayed:
                 return
             pending.append(own)
             for bucket in pending.copy():
@@ -225,16 +224,7 @@ class FlatGradients:
                     pending.remove(bucket)
                     on_complete(bucket)
 
-        def register(index: int, hook: Callable[[torch.Tensor], None]) -> None:
-            parameter: Any = self._parameters[index]
-            stack.enter_context(parameter.register_post_accumulate_grad_hook(hook))
-
-        with ExitStack() as stack:
-            for bucket in buckets:
-                for index in bucket if checks_stream else ():
-                    register(index, partial(check_stream, bucket))
-                register(bucket.start, partial(on_accumulated, bucket))
-            yield
+        return after_accumulation(self._parameters, hooked, on_accumulated)
 
     @contextmanager
     def collecting(self, item: Item) -> Iterator[list[int]]:
@@ -306,13 +296,27 @@ class FlatGradients:
             if overlaps:
                 self.changed_late = self._names[index]
 
+    def prepare_loan(self, flat: torch.Tensor) -> gpu_memory.Loan:
+        """Does most of the work of a `take` that borrows, in case the sum arrives in `flat`."""
+        if self._loan is None or self._loan.address != flat.data_ptr():
+            parts = {
+                index: (self._offsets[index], row_major(self._shapes[index], each.dtype))
+                for index, each in enumerate(self._parameters)
+                if self._sizes[index] and _is_row_major(each, self._device)
+            }
+            self._loan = gpu_memory.Loan(flat, parts)
+        return self._loan
+
     @torch.no_grad()
     def take(self, total: torch.Tensor, unused: set[int], borrows: bool) -> None:
         """Adds `total`, the sum of all items, to `.grad`. `borrows` may overwrite `total`."""
+        lent = self.prepare_loan(total).begin(total) if borrows else {}
+        self._loan = None
         for bucket in self._buckets():
             parameters = self._parameters[bucket.start : bucket.stop]
             if (
                 len(bucket) > 1
+                and not (borrows and parameters[0].dtype == total.dtype)  # That needs no kernel.
                 and unused.isdisjoint(bucket)
                 and are_uniform(parameters, total.device)
                 and set(map(type, self._gradients(bucket))) == {type(None)}
@@ -320,20 +324,26 @@ class FlatGradients:
                 gradients = list(map(torch.empty_like, parameters))
                 torch._foreach_copy_(gradients, self._views(total, bucket))
                 for parameter, gradient in zip(parameters, gradients):
-                    parameter.grad = gradient
+                    GRAD.__set__(parameter, gradient)
                 continue
             for index in bucket:
                 if index not in unused:
-                    self._take_one(total, index, borrows)
+                    self._take_one(total, index, lent.get(index))
 
-    def _take_one(self, total: torch.Tensor, index: int, borrows: bool) -> None:
+    def _take_one(self, total: torch.Tensor, index: int, own: torch.Tensor | None) -> None:
+        """`own` is the parameter's part of a Loan."""
         parameter = self._parameters[index]
-        if parameter.grad is None and _is_row_major(parameter, total.device):
-            parameter.grad = self._summed(total, index, gpu_memory.borrow if borrows else _copy)
-        elif parameter.grad is None:
-            parameter.grad = torch.empty_like(parameter).copy_(self._summed(total, index, None))
+        if (earlier := _GRADIENT(parameter)) is not None:
+            earlier.add_(self._summed(total, index).to(parameter.device))
+        elif own is not None:
+            if own.dtype != total.dtype:
+                own.copy_(self._view(total, index).to(own.dtype))
+            GRAD.__set__(parameter, self._whole(index, own))
+        elif _is_row_major(parameter, total.device):
+            own = self._view(total, index).to(parameter.dtype, copy=True)
+            GRAD.__set__(parameter, self._whole(index, own))
         else:
-            parameter.grad.add_(self._summed(total, index, None).to(parameter.device))
+            GRAD.__set__(parameter, torch.empty_like(parameter).copy_(self._summed(total, index)))
 
     @torch.no_grad()
     def withdraw(self, sums: list[torch.Tensor], index: int) -> torch.Tensor:
@@ -359,10 +369,10 @@ class FlatGradients:
         squares = self._of_all_shards(own)
         return {name: math.sqrt(sum(squares[i::count])) for i, name in enumerate(self._names)}
 
-    def squares(self, total: torch.Tensor) -> list[float]:
-        """Returns the squared norms of pieces of `total`, since a long sum in fp32 loses digits.
-
-        The list is sorted and has no zeros, and so does not depend on the number of shards."""
+    def norms_of_pieces(self, total: torch.Tensor, version: int) -> torch.Tensor:
+        """Starts to compute norms for `squares`: many, since a long sum in fp32 loses digits."""
+        is_long = total.is_cuda and version >= Version.LONG_NORMS
+        length = _GPU_NORM_ELEMENTS if is_long else _NORM_ELEMENTS
         found: list[torch.Tensor] = []
         sizes: list[int] = []
         is_taken: list[bool] = []
@@ -377,10 +387,14 @@ class FlatGradients:
             # The pieces of a sliced matrix straddle its slices.
             is_sliced = type(owner_of(parameter)) is tuple and id(parameter) not in experts
             if is_sliced:
-                found += _norms_of_pieces(_on_first_owner(self._summed(total, index, None)))
+                found += _norms_of_pieces(_on_first_owner(self._summed(total, index)), length)
             sizes.append(padded)
             is_taken.append(padded > 0 and not is_sliced)
         vectors = vectors_at(total.data_ptr(), tuple(sizes), total.device)
-        found += _norms_of_pieces(itertools.compress(vectors, is_taken))
-        norms = torch.stack(found).tolist() if found else []
-        return sorted(filter(None, self._of_all_shards([each * each for each in norms])), key=repr)
+        found += _norms_of_pieces(itertools.compress(vectors, is_taken), length)
+        return torch.stack(found) if found else total.new_empty(0)
+
+    def squares(self, norms: torch.Tensor) -> list[float]:
+        """The list is sorted and has no zeros, and so does not depend on the number of shards."""
+        own = [each * each for each in norms.tolist()]
+        return sorted(filter(None, self._of_all_shards(own)), key=repr)

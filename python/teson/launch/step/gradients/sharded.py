@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,7 @@ from teson.launch.compat import TORCH_SINCE_2_8
 from teson.launch.runtime.heap import HeapTrimmer
 from teson.launch.state.values import TensorNames
 from teson.launch.tensor.elements import is_ordinary
-from teson.launch.tensor.gradient_use import GRAD
+from teson.launch.tensor.gradient_use import GRAD, after_accumulation
 from teson.launch.tensor.layouts import row_major
 from teson.launch.tensor.pieces import Cut, PieceGradient, padded
 from teson.launch.tensor.prefetch import WeightPrefetcher
@@ -26,7 +26,7 @@ from teson.launch.tensor.sharded_experts import RemoteGradient, ShardedDispatche
 from teson.launch.tensor.sharded_tensor import ShardedTensor, full_tensor, geometry_of
 
 from ..rounds import Item
-from .flat import SENT, Convert, FlatGradients, SentGradient
+from .flat import SENT, FlatGradients, SentGradient
 
 _CAN_COUNT_USERS = TORCH_SINCE_2_8.is_met()
 _PIECE = 2  # The kind of a PieceGradient is this number plus the dimension of its cut.
@@ -70,18 +70,16 @@ class ShardedGradients(FlatGradients):
             return torch.Size([0])
         return torch.Size(shape if len(storage.owners) == 1 else parameter.local().shape)
 
-    def _summed(self, total: torch.Tensor, index: int, convert: Convert | None) -> torch.Tensor:
+    def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
+        address = total.data_ptr() + total.itemsize * self._offsets[index]
+        return self._whole(index, tensor_at(address, self._sizes[index], total.dtype, total.device))
+
+    def _whole(self, index: int, own: torch.Tensor) -> torch.Tensor:
         parameter = self._parameters[index]
         storage = parameter.backing
-        data = None
-        if storage.data is not None:
-            own = total.narrow(0, self._offsets[index], self._sizes[index])
-            if convert:
-                data = convert(own, parameter.dtype).view(torch.uint8)
-            else:
-                data = tensor_at(own.data_ptr(), own.nbytes, torch.uint8, total.device)
-        like = row_major(parameter.shape, parameter.dtype if convert else torch.float32)
-        summed = ShardedStorage(self._group, storage.owner, like, total.device, data)
+        data = None if storage.data is None else own.view(-1).view(torch.uint8)
+        like = row_major(parameter.shape, own.dtype)
+        summed = ShardedStorage(self._group, storage.owner, like, own.device, data)
         return ShardedTensor.over(summed, like)
 
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
@@ -118,13 +116,10 @@ class ShardedGradients(FlatGradients):
     def collecting(self, item: Item) -> Iterator[list[int]]:
         unused: list[int] = []
         earlier = self._exchange([None] * len(self._parameters))
-        with ExitStack() as stack:
-            for index, parameter in enumerate(self._parameters if self.may_overlap else ()):
-                register: Any = parameter.register_post_accumulate_grad_hook
-                stack.enter_context(register(partial(self._accumulated, index)))
+        hooked = range(len(self._parameters) if self.may_overlap else 0)
+        with after_accumulation(self._parameters, hooked, self._accumulated):
             yield unused
-        for index, parameter in enumerate(self._parameters):
-            gradient = parameter.grad
+        for index, gradient in enumerate(map(GRAD.__get__, self._parameters)):
             if gradient is None:
                 self._expect_unsent(index)
                 unused.append(index)

@@ -9,9 +9,10 @@ keeps their writes. step/side_effects.py covers all other objects.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, compress, count
+from operator import ne
 from typing import Any
 
 import numpy
@@ -38,6 +39,11 @@ def written_in(reports: list[Changes]) -> str:
     """Returns a phrase that names a tensor which an item has changed in place, or ""."""
     names = (each["written"] for each in reports if "written" in each)
     return next((f"a microbatch changes `{name}`" for name in names), "")
+
+
+def _changed(old: Iterable[object], new: Iterable[object]) -> Iterator[int]:
+    """Yields the indices at which both differ, without running Python code for the others."""
+    return compress(count(), map(ne, old, new))
 
 
 def _restore_order(parameters: dict[str, Any], order: list[str]) -> None:
@@ -91,6 +97,7 @@ class ItemIsolation:
         self._names = index.names.copy()  # `copy` avoids the slow `__hash__` of tensors.
         for statistic in self._statistics.buffers():
             self._names.pop(statistic, None)
+        self._tensors = list(self._names)
         self._vectors = index.spectral_vectors
         buffers = (each for each in self._names if not isinstance(each, torch.nn.Parameter))
         self._buffers = list(buffers)
@@ -108,9 +115,9 @@ class ItemIsolation:
         small = (each for each, size in zip(buffers, sizes) if size <= bytes_max)
         self._copies = {each: each.detach().clone() for each in small}
 
-    def has_kept_all(self, count: int) -> bool:
-        """Whether each of `count` items has seen the writes of the earlier items."""
-        return self.is_single and self._next == count
+    def has_kept_all(self, items: int) -> bool:
+        """Whether each of so many `items` has seen the writes of the earlier items."""
+        return self.is_single and self._next == items
 
     def _take_back(self, tensor: torch.Tensor, changes: Changes) -> None:
         changes["written"] = self._names[tensor]
@@ -134,8 +141,8 @@ class ItemIsolation:
         self._next = number + 1 if number in (0, self._next) else 0
         if not (self._copies or self._kept or self.keeps_writes or self._may_write):
             self.copy_buffers()
-        versions = list(map(VERSION, self._names))
-        trained = list(map(REQUIRES_GRAD, self._names))
+        versions = list(map(VERSION, self._tensors))
+        trained = list(map(REQUIRES_GRAD, self._tensors))
         modes = list(map(TRAINING, self._modules))
         statistics = self._statistics.pack()
         changes = no_changes()
@@ -143,29 +150,28 @@ class ItemIsolation:
         stamps = list(map(stamp, self._compared))
         with self._statistics.counting():
             yield changes
-        for module, mode in zip(self._modules, modes):
-            if module.training != mode:
-                module.training = mode
+        for index in _changed(modes, map(TRAINING, self._modules)):
+            self._modules[index].training = modes[index]
         for table, order in self._orders:
             _restore_order(table, order)
         if changed := self._statistics.take_back(statistics):
             changes["statistics"] = changed
-        for index, (tensor, version, is_trained) in enumerate(zip(self._names, versions, trained)):
-            if tensor._version != version:
-                if tensor in vectors:
-                    # Spectral norm derives these vectors from the weights, so all items make the
-                    # same update, as all ranks do under DDP.
-                    changes["tensors"][index] = tensor.clone()
-                    tensor.copy_(vectors[tensor])
-                elif self._may_write:
-                    changes["tensors"][index] = tensor.detach()
-                else:
-                    self._take_back(tensor, changes)
-            if tensor.requires_grad != is_trained:
-                if self._may_write:
-                    changes["trainable"][index] = tensor.requires_grad
-                else:
-                    tensor.requires_grad_(is_trained)
+        for index in _changed(versions, map(VERSION, self._tensors)):
+            tensor = self._tensors[index]
+            if tensor in vectors:
+                # Spectral norm derives these vectors from the weights, so all items make the same
+                # update, as all ranks do under DDP.
+                changes["tensors"][index] = tensor.clone()
+                tensor.copy_(vectors[tensor])
+            elif self._may_write:
+                changes["tensors"][index] = tensor.detach()
+            else:
+                self._take_back(tensor, changes)
+        for index in _changed(trained, map(REQUIRES_GRAD, self._tensors)):
+            if self._may_write:
+                changes["trainable"][index] = not trained[index]
+            else:
+                self._tensors[index].requires_grad_(trained[index])
         for tensor, before in zip(self._compared, stamps):
             if stamp(tensor) != before:
                 self._take_back(tensor, changes)
@@ -173,10 +179,9 @@ class ItemIsolation:
     @torch.no_grad()
     def merge(self, by_item: list[Changes]) -> None:
         """Applies the changes of all items in order, as a single process would have."""
-        tensors = list(self._names)
         for changes in by_item:
             for index, value in changes["tensors"].items():
-                tensors[index].copy_(value)
+                self._tensors[index].copy_(value)
             for index, is_trained in changes["trainable"].items():
-                tensors[index].requires_grad_(is_trained)
+                self._tensors[index].requires_grad_(is_trained)
         self._statistics.merge([each["statistics"] for each in by_item if each["statistics"]])

@@ -30,6 +30,7 @@ class LoopScope:
         self.source = source or LoopSource()
         self.began_at = 0  # the census's `time` when the loop began
         self.has_inner_loops = False
+        self.may_draw = True  # whether the loop's iterable may draw random numbers
         self._originals = OriginalTensors()
         self._originals.note({name: each.value for name, each in self._results().items()})
 

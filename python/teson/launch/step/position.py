@@ -195,7 +195,7 @@ class LoopPosition:
                 values = enumerate(iterable[first:] if first else iterable, first)
             else:
                 remaining = skipping(iterable, first)
-                values = iter(lambda: stream.next(remaining), None)
+                values = iter(lambda: stream.next(remaining), None) if scope.may_draw else remaining
             for index, value in values:
                 if self.target and self.target[depth].top:
                     sources.set_random_state(self.target[depth].top)

@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
-from teson.launch.state.holders import are_identical
+from teson.launch.state.holders import LONG, are_identical
+from teson.launch.state.identity.contents import addresses_in
 from teson.launch.tensor.elements import is_ordinary
 
 # Larger contents are probably data. They are not copied, so a change to them cannot be undone.
@@ -64,6 +65,8 @@ class Contents:
             return True  # The mark tells all that is known.
         if type(copy) is set:
             return bool(copy == self._value)
+        if type(copy) is list and len(copy) > LONG:
+            return addresses_in(copy) == addresses_in(self._value)
         if type(copy) in _DICTS and not are_identical(copy.values(), self._value.values()):
             return False
         return are_identical(copy, self._value)

@@ -109,7 +109,8 @@ class Dealer:
             owned=self._owned if step_size else {},
             seeds=not is_seeded,
             others=others or {},
-            on_change=partial(self._note_changes, base.num_workers > 0),
+            on_change=self._note_changes,
+            is_watched=self._runner.workers.count > 1 or base.num_workers > 0,
         )
         if is_stream:
             is_worker = self._runner.workers.may_restart
@@ -184,11 +185,10 @@ class Dealer:
             self._say("reads all rows", text, per_session=True)
         return obstacle
 
-    def _note_changes(self, has_loader_workers: bool, names: list[str]) -> None:
+    def _note_changes(self, names: list[str]) -> None:
         """Takes the variables that a dealt load has changed, which may be a cache or state."""
         new = [name for name in dict.fromkeys(names) if name not in self._changed]
-        is_in_order = self._runner.workers.count == 1 and not has_loader_workers
-        if not new or is_in_order:
+        if not new:
             return
         self._changed += new
         notes.agree(_CHANGED, lambda: new)  # Another worker may be the one to see a difference.

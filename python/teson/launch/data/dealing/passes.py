@@ -56,6 +56,7 @@ class Plan(NamedTuple):
     seeds: bool  # False for a Trainer's data set, which seeds its batches itself
     others: NamedObjects  # further objects that a collator may read
     on_change: Callable[[list[str]], None]  # takes the variables that a load has changed
+    is_watched: bool  # False if one process loads all batches, and so in order
 
 
 class DealtPass:
@@ -166,7 +167,8 @@ class DealtPass:
         if batch is None:
             return _NOTHING
         batch.is_requested = True
-        return Watched(self._request(batch), self.watch)
+        request = self._request(batch)
+        return Watched(request, self.watch) if self._plan.is_watched else request
 
     def _next_prefetch(self) -> DeferredBatch | None:
         for position in self._expected():
@@ -208,10 +210,11 @@ class DealtPass:
             value = next(self.fetcher)
         finally:
             batch = self._in_flight.popleft()()
-        if value:
+        if self._plan.is_watched and value:
             self._plan.on_change(value.changed)
+            value = value.batch
         if batch:
-            batch.fetched = value.batch
+            batch.fetched = value
 
     def load(self, batch: DeferredBatch) -> Any:
         if not batch.is_requested:

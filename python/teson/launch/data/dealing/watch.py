@@ -17,6 +17,7 @@ import numpy
 import torch
 
 from teson.launch import NamedObjects
+from teson.launch.state.identity.contents import addresses_in
 from teson.launch.state.registry import GENERATORS, state_of
 from teson.launch.state.values import digest
 from teson.launch.state.variables import ATOMS, Variable, is_user_object
@@ -111,7 +112,7 @@ def _mark(value: Any, load: int) -> tuple[object, ...]:
         return id(value), is_due and digest(value)
     entries = _entries(value)
     is_due = load % (1 + len(entries) // _ENTRIES_PER_LOAD) == 0
-    return id(value), len(entries), is_due and hash(tuple(map(id, entries)))
+    return id(value), len(entries), is_due and addresses_in(entries)
 
 
 class Watched(Request):

@@ -171,7 +171,9 @@ class TrainerRun(StateWithData):
             while True:
                 yield self.microbatches
 
-        self.steps = runner.script.loop(batches(), LoopScope("Trainer.train()", caller()))
+        scope = LoopScope("Trainer.train()", caller())
+        scope.may_draw = False
+        self.steps = runner.script.loop(batches(), scope)
 
     def begin_epoch(self, loader: Any, epoch: int) -> Any:
         """Returns the loader to use for an epoch.

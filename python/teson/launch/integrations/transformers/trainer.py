@@ -8,12 +8,14 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
+from transformers.modeling_utils import PreTrainedModel
 
 from teson.launch import Refusal, Unsupported, current
 from teson.launch.data.dealing.batches import DeferredBatch, loaded
 from teson.launch.data.dealing.dealer import obstacle_of
 from teson.launch.integrations import MixinBase, files
 from teson.launch.main_process.turns import key_of
+from teson.launch.state.model_index import TRAINING
 from teson.launch.state.values import as_data
 from teson.launch.step.rounds import RoundKind
 from teson.notices import NotChecked
@@ -57,6 +59,15 @@ def _after_items(name: str, *keys: str) -> Callable[..., Any]:
             getattr(super(DistributedStepMixin, self), name)(values)
 
     return method
+
+
+def _is_in_training(model: torch.nn.Module) -> bool:
+    """Whether `model.train()`, which is slow, would certainly change nothing."""
+    modules = current.runner().registry.modules()
+    methods = {getattr(each.train, "__func__", None) for each in modules}
+    stock = {torch.nn.Module.train, PreTrainedModel.train}
+    is_simple = model in modules and methods <= stock and not getattr(model, "use_kernels", False)
+    return is_simple and all(map(TRAINING, modules))
 
 
 class DistributedStepMixin(MixinBase):  # type: ignore[misc]
@@ -196,7 +207,8 @@ class DistributedStepMixin(MixinBase):  # type: ignore[misc]
                 f"`teson launch` cannot follow the training loop of {type(self).__name__}"
             )
         if not run.losses:
-            model.train()  # An item's call is undone, and an override may also freeze layers.
+            if not _is_in_training(model):
+                model.train()  # An item's call is undone, and an override may also freeze layers.
             if callable(getattr(self.optimizer, "train", None)):
                 self.optimizer.train()
             with bf16_activations(self.args):  # Rollouts are scored with the precision of training.

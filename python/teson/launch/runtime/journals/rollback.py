@@ -157,8 +157,8 @@ class Rollback:
     def stamp(self) -> None:
         """Records how this process has left its files. Call it before any wait for the others."""
         open_files.flush()
-        self._stamp(self._unstamped)
-        self.end_program()
+        for paths in filter(None, (self._unstamped, self._given)):
+            self._stamp(paths)
 
     def end_program(self) -> None:
         self._stamp(self._given)

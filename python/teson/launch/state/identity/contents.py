@@ -20,6 +20,12 @@ def _hash_addresses() -> Any:
     return function
 
 
+def addresses_in(container: Collection[object]) -> int:
+    """Hashes the addresses of one container's entries. A list's objects are not even touched."""
+    objects = container if type(container) is list else list(container)
+    return int(_hash_addresses()([], objects))
+
+
 class Contents:
     """A hash of the addresses of the objects that some containers held at one moment.
 

@@ -105,13 +105,12 @@ def _divided(parts: list[Tensor], picks: list[Tensor]) -> list[Tensor]:
 
 def fetch(*samples: list[Tensor]) -> None:
     """Replaces the samples' parts by copies in host memory, and waits only once for each GPU."""
-    import torch
+    from teson.common.devices import start_fetch
 
-    gpus = {part.device for parts in samples for part in parts if part.is_cuda}
-    for parts in samples:
-        parts[:] = [x.to("cpu", non_blocking=True) if x.is_cuda else x.cpu() for x in parts]
-    for gpu in gpus:
-        torch.cuda.current_stream(gpu).synchronize()
+    remote = [parts for parts in samples if not all(part.is_cpu for part in parts)]
+    copies = iter(start_fetch([part for parts in remote for part in parts])() if remote else ())
+    for parts in remote:
+        parts[:] = [next(copies) for _ in parts]
 
 
 def hash_of(data: bytes, rank: int = 0, size: int = 5) -> int:

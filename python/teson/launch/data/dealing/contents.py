@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy
 import torch
 
-from teson.launch.state.holders import LONG, are_identical
+from teson.launch.state.holders import are_identical
 from teson.launch.state.identity.contents import addresses_in
 from teson.launch.tensor.elements import is_ordinary
 
@@ -52,7 +52,8 @@ class Contents:
             return self._value._version  # Reading a GPU's tensor would make the host wait.
         if self._is_array:
             return self._is_small() and self._value.tobytes()
-        return len(self._value)
+        is_small_list = type(self._value) is list and self._is_small()
+        return addresses_in(self._value) if is_small_list else len(self._value)
 
     def _copy(self) -> Any:
         if not self._is_small():
@@ -61,12 +62,10 @@ class Contents:
         return self._value.detach().clone() if is_tensor else self._value.copy()
 
     def _has_entries(self, copy: Any) -> bool:
-        if self._is_array or copy is None:
+        if self._is_array or copy is None or type(copy) is list:
             return True  # The mark tells all that is known.
         if type(copy) is set:
             return bool(copy == self._value)
-        if type(copy) is list and len(copy) > LONG:
-            return addresses_in(copy) == addresses_in(self._value)
         if type(copy) in _DICTS and not are_identical(copy.values(), self._value.values()):
             return False
         return are_identical(copy, self._value)

@@ -140,9 +140,13 @@ class FlatGradients:
         """Returns a parameter's view of `total`."""
         return self._view(total, index)
 
-    def _whole(self, index: int, own: torch.Tensor) -> torch.Tensor:
-        """Returns a parameter's gradient, given this worker's part, which fills its storage."""
-        return own
+    def _gradient(self, total: torch.Tensor, index: int, lent: torch.Tensor | None) -> torch.Tensor:
+        """Returns a parameter's part of `total` in its dtype: in `lent`, or else as a copy."""
+        if lent is None:
+            return self._view(total, index).to(self._parameters[index].dtype, copy=True)
+        if lent.dtype != total.dtype:
+            lent.copy_(self._view(total, index).to(lent.dtype))
+        return lent
 
     def _of_all_shards(self, values: list[Any]) -> list[Any]:
         return values
@@ -330,18 +334,12 @@ class FlatGradients:
                 if index not in unused:
                     self._take_one(total, index, lent.get(index))
 
-    def _take_one(self, total: torch.Tensor, index: int, own: torch.Tensor | None) -> None:
-        """`own` is the parameter's part of a Loan."""
+    def _take_one(self, total: torch.Tensor, index: int, lent: torch.Tensor | None) -> None:
         parameter = self._parameters[index]
         if (earlier := _GRADIENT(parameter)) is not None:
             earlier.add_(self._summed(total, index).to(parameter.device))
-        elif own is not None:
-            if own.dtype != total.dtype:
-                own.copy_(self._view(total, index).to(own.dtype))
-            GRAD.__set__(parameter, self._whole(index, own))
-        elif _is_row_major(parameter, total.device):
-            own = self._view(total, index).to(parameter.dtype, copy=True)
-            GRAD.__set__(parameter, self._whole(index, own))
+        elif lent is not None or _is_row_major(parameter, total.device):
+            GRAD.__set__(parameter, self._gradient(total, index, lent))
         else:
             GRAD.__set__(parameter, torch.empty_like(parameter).copy_(self._summed(total, index)))
 

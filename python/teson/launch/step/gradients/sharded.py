@@ -72,14 +72,19 @@ class ShardedGradients(FlatGradients):
 
     def _summed(self, total: torch.Tensor, index: int) -> torch.Tensor:
         address = total.data_ptr() + total.itemsize * self._offsets[index]
-        return self._whole(index, tensor_at(address, self._sizes[index], total.dtype, total.device))
+        own = tensor_at(address, self._sizes[index], total.dtype, total.device)
+        return self._sharded(index, total.dtype, own if len(own) else None)
 
-    def _whole(self, index: int, own: torch.Tensor) -> torch.Tensor:
+    def _gradient(self, total: torch.Tensor, index: int, lent: torch.Tensor | None) -> torch.Tensor:
+        own = super()._gradient(total, index, lent) if self._sizes[index] else None
+        return self._sharded(index, geometry_of(self._parameters[index]).dtype, own)
+
+    def _sharded(self, index: int, dtype: torch.dtype, own: torch.Tensor | None) -> ShardedTensor:
+        """Returns a tensor that is sharded like a parameter. An owner gives its `own` part."""
         parameter = self._parameters[index]
-        storage = parameter.backing
-        data = None if storage.data is None else own.view(-1).view(torch.uint8)
-        like = row_major(parameter.shape, own.dtype)
-        summed = ShardedStorage(self._group, storage.owner, like, own.device, data)
+        data = None if own is None else own.view(-1).view(torch.uint8)
+        like = row_major(geometry_of(parameter).shape, dtype)
+        summed = ShardedStorage(self._group, parameter.backing.owner, like, self._device, data)
         return ShardedTensor.over(summed, like)
 
     def _of_all_shards(self, values: list[Any]) -> list[Any]:

@@ -17,11 +17,13 @@ def test_gathered_weights_change_no_bit_and_are_freed(case):
     command = [SCRIPTS / "plain_weights_checks.py"]
     expected = re.findall("GRADIENTS .*", plain(case, command))
     text = launch(case, "run", command, sets=SMALL_WINDOWS, options=["--shards=2"]).text()
-    assert re.findall("GRADIENTS .*", text) == expected and len(expected) == 19
+    assert re.findall("GRADIENTS .*", text) == expected and len(expected) == 24
     costs = re.findall(r"COST (\w+) (\d+) (\d+)", text)
     operators = {name: int(count) for name, count, _ in costs}
     assert operators["ordinary"] == operators["checkpointed"] == operators["uncached"] == 0
     assert operators["distilled"] == 0 < operators["patched"]
+    # Each of 16 trained weights and biases has its cast, and one operator that gathers it.
+    assert operators["cached"] == 16 * 2 * 2
     # The other worker owns 16 matrices.
     assert 0 < max(int(alive) for _, _, alive in costs) <= 8, costs
 

@@ -17,6 +17,7 @@ import teson
 from teson.launch.tensor import shard_group, sharded_tensor
 
 WIDTH = 32
+STOCK = nn.Linear.forward  # The first item replaces it for good.
 job = teson.join()
 
 
@@ -109,6 +110,8 @@ CASES = {
     "ordinary": ordinary,
     "checkpointed": checkpointed,
     "uncached": within(uncached, checkpointed),
+    "cached": within(autocast, ordinary),
+    "cached_checkpointed": within(autocast, checkpointed),
     "one_region": lambda model, x: checkpoint(model, x, use_reentrant=False),
     "reentrant": functools.partial(checkpointed, use_reentrant=True),
     "selective": selective,
@@ -118,8 +121,11 @@ CASES = {
     "tied_uncached": within(uncached, tied),
     "hooked": hooked,
     "penalized": penalized,
+    "penalized_cached": within(autocast, penalized),
     "taught": taught,
+    "taught_cached": within(autocast, taught),
     "distilled": distilled,
+    "distilled_cached": within(autocast, distilled),
     "distilled_uncached": within(uncached, distilled),
     "modified": modified,
     "offloaded": within(torch.autograd.graph.save_on_cpu, ordinary),
@@ -152,8 +158,7 @@ def check(name, function):
             function(model, x).float().square().mean().backward()
         print(f"COST {name} {rule.call_count} {max(alive)}")
 
-    stock = nn.Linear.forward
-    patch = mock.patch.object(nn.Linear, "forward", lambda layer, x: 2 * stock(layer, x))
+    patch = mock.patch.object(nn.Linear, "forward", lambda layer, x: 2 * STOCK(layer, x))
     with patch if name == "patched" else contextlib.nullcontext():
         for _ in job.steps(range(2)):
             job.accumulate(compute, [0, 1])

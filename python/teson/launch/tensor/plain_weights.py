@@ -29,7 +29,7 @@ from .prefetch import WeightPrefetcher
 from .saved_hooks import active_hooks
 from .schedule import StorageRef
 from .sharded_compile import memory_of, never_compile, unchanged
-from .sharded_tensor import ShardedTensor, geometry_of
+from .sharded_tensor import ShardedTensor, geometry_of, through_autocast
 
 # A region under activation checkpointing keeps its gathered weights from the recomputation until
 # its backward pass. This limit is in prefetch windows.
@@ -101,11 +101,17 @@ def _part_for(weight: ShardedTensor) -> StorageRef | None:
     target = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else source
     if target == source:
         return StorageRef(storage.number)
-    # If autocast has cached a cast, the cast's uses add their gradients in the narrow dtype.
-    is_cached = torch.is_autocast_cache_enabled() and weight.requires_grad
-    if source == torch.float32 and _is_whole(geometry, storage.size) and not is_cached:
+    # Without gradients, `matmul` chooses its kernel by whether the cached cast requires them.
+    if _is_cached(weight) and not (torch.is_grad_enabled() and device in ("cpu", "cuda")):
+        return None
+    if source == torch.float32 and _is_whole(geometry, storage.size):
         return StorageRef(storage.number, (source, target))
     return None
+
+
+def _is_cached(weight: ShardedTensor) -> bool:
+    """Whether the uses of a weight share one cast, and so add their gradients in its dtype."""
+    return torch.is_autocast_cache_enabled() and weight.requires_grad
 
 
 @functools.cache
@@ -173,6 +179,8 @@ class _Pass:
         return has_room and getattr(unpack, "__globals__", None) is vars(checkpoint)
 
     def gather(self, weight: ShardedTensor, part: StorageRef) -> Tensor:
+        if part.cast and _is_cached(weight):
+            return through_autocast(weight)
         data = _read(self._prefetcher.read, part)
         values = weight.within_cast(data, part.cast[1]) if part.cast else weight.within(data)
         if not weight.requires_grad:

@@ -43,6 +43,7 @@ _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _OVER_LISTS = re.compile(r"_(amp_)?foreach_|_fused_(adam|sgd|adagrad)")
 # These gathered copies keep `data_ptr()` valid until the next call of the job begins or ends.
 _lent: dict[tuple[StorageRef, int], torch.Tensor] = {}
+_NO_MATRICES = torch.empty(0, 0, 0, dtype=torch.uint8, device="cpu")
 
 
 class _Cast:
@@ -219,6 +220,20 @@ def full_tensor(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.within(tensor.backing.group.reader([part])(part))
 
 
+def through_autocast(weight: ShardedTensor) -> torch.Tensor:
+    """Gathers a weight in autocast's dtype, with autocast's cached cast as its place in autograd.
+
+    Only an operator can reach that cache. This one adds no products, and passes its gradient on."""
+    return torch.addbmm(weight, _NO_MATRICES, _NO_MATRICES)
+
+
+def _add_products(func: OpOverload, args: Any, kwargs: Any) -> Any:
+    if args[1] is not _NO_MATRICES:
+        return _read(func, args, kwargs)
+    values = full_tensor(args[0])
+    return values.clone() if values.is_inference() else values
+
+
 def owner_of(tensor: torch.Tensor) -> Owner | None:
     return tensor.backing.owner if type(tensor) is ShardedTensor else None
 
@@ -285,6 +300,8 @@ def _rule_for(func: OpOverload) -> Callable[[Any, Any, Any], Any]:
         return _for_each
     if func is _aten._to_copy.default:
         return _to_copy
+    if func is _aten.addbmm.default:
+        return _add_products
     return _compute if _schema_of(func).written else _read
 
 

@@ -22,6 +22,15 @@ from operating import doctor
 pytestmark = pytest.mark.soak
 
 AUDITED = ["cluster.audit_cost=1"]
+LONG_VECTOR = """import os, torch, teson
+from teson.launch.step.rounds import Version
+Version.LATEST = int(os.environ.get("VERSION", Version.LATEST))
+job, weight = teson.join(), torch.ones(3 << 20, device="cuda", requires_grad=True)
+job.keep(weight=weight)
+for step in job.steps(range(1, 5)):
+    job.accumulate(lambda scale: (weight * scale).sum().backward(), [step])
+    weight.grad = None
+"""
 
 
 def logs(run):
@@ -53,6 +62,16 @@ def test_offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python(ca
     run = launch(case, "back", command, WAITING + AUDITED, replicas=2, inject=kills, options=SHARDS)
     assert plain_result(command) in run.text() and "is back" in run.text(), run.text()
     assert "overlap=False" in launch(case, "reads", [LOOP, "large", "reads"], status=2).text()
+
+
+def test_a_run_of_version_8_keeps_the_digests_of_its_gradients(case):
+    (case.folder / "a.py").write_text(LONG_VECTOR)
+    launch(case, "old", ["a.py"], options=["--steps=2"], env={"VERSION": "8"})
+    old, new = (launch(case, name, ["a.py"]).lines("metrics.jsonl") for name in ("old", "new"))
+    assert len(old) == len(new) == 4
+    for before, now in zip(old, new):
+        assert before["gradient_digest"] != now["gradient_digest"]
+        assert before["gradient_norm"] == pytest.approx(now["gradient_norm"], rel=1e-3)
 
 
 def test_a_full_gpu_keeps_the_bits_of_plain_python(case):

@@ -231,7 +231,7 @@ def start_copies(value: object) -> Callable[[], Copies]:
 
 def on_host(value: object) -> Any:
     """Returns `value` with small GPU tensors on the CPU."""
-    finish = start_copies(value)
+    finish = start_copies(value)  # It keeps the tensors alive, and so their ids unique.
     copies = finish()
     return map_leaves(lambda leaf: copies.get(id(leaf), leaf), value) if copies else value
 

@@ -393,6 +393,6 @@ class FlatGradients:
         return torch.stack(found) if found else total.new_empty(0)
 
     def squares(self, norms: torch.Tensor) -> list[float]:
-        """The list is sorted and has no zeros, and so does not depend on the number of shards."""
+        """Returns all shards' squared `norms`: sorted and without zeros, so equal on any layout."""
         own = [each * each for each in norms.tolist()]
         return sorted(filter(None, self._of_all_shards(own)), key=repr)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 
 
 class Notice(str):
@@ -33,8 +34,16 @@ class Accepted(Notice):
     """The run would have stopped, but the user has given an option to go on."""
 
 
-def show(notice: Notice, label: str = "teson") -> None:
+def print_notice(notice: Notice, label: str) -> None:
     print(f"{label}: {notice}", file=sys.stderr)
+
+
+# A worker of `teson launch` sets its own, since much of what it prints reaches only its log.
+deliver: Callable[[Notice, str], None] = print_notice
+
+
+def show(notice: Notice, label: str = "teson") -> None:
+    deliver(notice, label)
 
 
 def accepts_changes() -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import os
 import site
@@ -10,6 +11,7 @@ import sysconfig
 import traceback
 from importlib.util import find_spec
 from pathlib import Path
+from types import FrameType
 
 from teson.common.file_events import muted
 from teson.program import LIBRARY
@@ -33,6 +35,12 @@ def is_user_file(file: object) -> bool:
     return not _is_installed_elsewhere(file)
 
 
+def write_back_locals(frame: FrameType) -> None:
+    """Lets a change of `frame.f_locals` reach the function. Before Python 3.13, that is a copy."""
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+
+
 def is_scripts_call() -> bool:
     """Whether the script's own code has asked for the running operation on a file."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
@@ -43,21 +51,29 @@ def is_scripts_call() -> bool:
 
 @functools.cache
 def _is_installed_elsewhere(file: str) -> bool:
-    """Whether `file` is from `pip install --target`, or from a checkout of an adapted library.
+    """Whether `file` is installed in a folder of `sys.path`, or in an adapted library's checkout.
 
     Any other checkout may be the user's own project, even if the checkout is installed."""
     for folder in Path(file).absolute().parents:
         if folder.name in ADAPTED and (spec := find_spec(folder.name)):
             if spec.origin == str(folder / "__init__.py"):
                 return True
-        if f"\n{os.path.relpath(file, folder)}," in _installed_in(folder):
+        path = os.path.relpath(file, folder)
+        if not _installed_in(folder).isdisjoint((path, path.split("/")[0].removesuffix(".py"))):
             return True
     return False
 
 
 @functools.cache
-def _installed_in(folder: Path) -> str:
-    """Returns pip's RECORD files for `folder`. Each line begins with an installed file's path."""
-    records = folder.glob("*.dist-info/RECORD") if str(folder) in sys.path else ()
+def _installed_in(folder: Path) -> set[str]:
+    """Returns the files that pip has recorded in `folder`, and other installers' top-level modules.
+
+    The metadata of a checkout has no version in its name."""
+    found: set[str] = set()
     with muted():  # The script has not read these files.
-        return "".join("\n" + each.read_text(errors="replace") for each in records)
+        for metadata in folder.glob("*-*.*-info") if str(folder) in sys.path else ():
+            lists = filter(Path.exists, (metadata / "RECORD", metadata / "top_level.txt"))
+            texts = (each.read_text(errors="replace") for each in lists)
+            lines = next(texts, metadata.name.partition("-")[0]).splitlines()
+            found.update(line.partition(",")[0] for line in lines)
+    return found

@@ -11,8 +11,7 @@ import sys
 import traceback
 from dataclasses import dataclass
 
-_PACKAGES = (os.path.dirname(os.path.dirname(__file__)), os.path.dirname(os.__file__))
-_LIBRARIES = tuple(folder + os.sep for folder in (*_PACKAGES, os.sep + "site-packages"))
+from .own_code import is_user_file
 
 
 class InputError(Exception):
@@ -44,12 +43,15 @@ def words_of(error: BaseException) -> str:
         return f"{type(error).__name__}: {error}"
     if isinstance(error, InputError):
         return str(error)
-    text = abridged("".join(traceback.format_exception_only(type(error), error)))
+    return abridged("".join(traceback.format_exception_only(type(error), error))) + line_of(error)
+
+
+def line_of(error: BaseException) -> str:
+    """The end of `words_of`, which is empty if the traceback has none of the user's own code."""
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        file = frame.filename
-        if not file.startswith("<") and not any(part in file for part in _LIBRARIES):
-            return f"{text} ({file}:{frame.lineno}, in {frame.name}: {frame.line})"
-    return text
+        if is_user_file(frame.filename):
+            return f" ({frame.filename}:{frame.lineno}, in {frame.name}: {frame.line})"
+    return ""
 
 
 def how_to_install(source: str) -> str:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
+from teson import notices
 from teson.common import file_events
 from teson.common.audit_events import on_audit_event
 from teson.common.journal import commands
@@ -173,6 +174,7 @@ def main() -> None:
         worker.settings = json.loads(standby_settings)
         _stand_by(worker)
     worker.attach()
+    notices.deliver = notes.show_once
 
     # A worker leaves SIGTERM to the controller, but the script's children must not ignore it.
     signal.signal(signal.SIGTERM, lambda *_: None)

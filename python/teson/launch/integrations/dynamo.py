@@ -18,12 +18,12 @@ import torch
 from teson.common.imports import collect_garbage_rarely
 from teson.launch.compat import DYNAMO, INDUCTOR, SYMPY
 from teson.launch.profiling import recorder
-from teson.launch.runtime import determinism, notes, process
+from teson.launch.runtime import determinism
 from teson.launch.runtime.process import is_deterministic
 from teson.launch.tensor import segments
 from teson.launch.tensor.sharded_compile import call_gathered, never_compile
 from teson.launch.tensor.sharded_tensor import ShardedTensor
-from teson.notices import Cost
+from teson.notices import Cost, show
 
 from .equal_segments import ReusingBackend, may_reuse
 
@@ -88,20 +88,14 @@ def _compile_for_each_shape() -> None:
 @functools.cache
 def _leave_out_cuda_graphs() -> None:
     """A CUDA graph needs its weights at fixed addresses, but each gather has a new buffer."""
-
-    @INDUCTOR.wrap("torch._inductor.compile_fx:cudagraphify")
-    def without_graph(_original: Any, model: Any, *_: object, **__: object) -> Any:
-        _say_no_cuda_graphs()
-        return model
-
-
-@functools.cache
-def _say_no_cuda_graphs() -> None:
-    """A GPU's first pass is a trial, whose ordinary output reaches only the log."""
     notice = Cost(
         "torch.compile uses no CUDA graphs, since sharded weights have no fixed addresses"
     )
-    notes.agree("no CUDA graphs", lambda: process.worker().warn(notice), per_session=True)
+
+    @INDUCTOR.wrap("torch._inductor.compile_fx:cudagraphify")
+    def without_graph(_original: Any, model: Any, *_: object, **__: object) -> Any:
+        show(notice)
+        return model
 
 
 def _collect_rarely_while_compiling() -> None:

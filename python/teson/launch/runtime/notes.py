@@ -16,6 +16,7 @@ from typing import IO, TypeVar
 from teson.common.replacing import replacing
 from teson.launch.runtime.journals import first_blocks
 from teson.launch.runtime.journals.recording import root_of
+from teson.notices import Notice
 
 from . import process
 
@@ -43,6 +44,11 @@ def agree(key: object, choose: Callable[[], T], per_session: bool = False) -> T:
             file.write(json.dumps(choose()).encode())
     value: T = json.loads(note.read_bytes())
     return value
+
+
+def show_once(notice: Notice, label: str) -> None:
+    """Shows a warning on the first worker that has it, even where that worker's output is muted."""
+    agree(("shown", notice), lambda: process.worker().warn(notice, label), per_session=True)
 
 
 @contextmanager

@@ -21,10 +21,10 @@ from typing import Any, NoReturn
 
 from teson.common.imports import collect_garbage_rarely
 from teson.common.library import observe_nondeterminism, serve_stacks
-from teson.common.problems import words_of
+from teson.common.problems import abridged, line_of, words_of
 from teson.launch import Refusal, Unsupported
 from teson.launch.calls import may_be_transient
-from teson.notices import Notice, show
+from teson.notices import Notice, print_notice
 from teson.program import LIBRARY
 from teson.replay import replayed_step
 from teson.torchrun.deadlock import answer_about_servers
@@ -38,8 +38,6 @@ CHECKED_EPOCH_STEPS = 3 if os.environ.get("TESON_CHECK") else None
 # A faulty host does not cause these errors.
 _PROGRAM_ERRORS = (AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
 _DEVICE_FAULT = re.compile(r"\b(CUDA|HIP|NCCL|cuDNN|cuFFT) error")
-# The rest of torch's text on a lack of memory, up to the script's line that `words_of` adds.
-_ALLOCATOR_FIGURES = re.compile(r"\. GPU .*?(?= \([^()]+:\d+, in |$)")
 
 
 class Process:
@@ -111,10 +109,10 @@ class Process:
         """Whether this is a worker of a replicated actor."""
         return "serves_calls=true" in self.settings["script.options"]
 
-    def warn(self, notice: Notice) -> None:
+    def warn(self, notice: Notice, label: str = "teson") -> None:
         """Shows a warning that no other worker has."""
         with self.output.aside():
-            show(notice)
+            print_notice(notice, label)
 
     def fail(self, error: BaseException) -> NoReturn:
         """Reports `error` and ends the process. The run ends too, unless a restart might help."""
@@ -144,7 +142,8 @@ class Process:
         is_mistake = isinstance(error, Refusal) or (self.is_first_try and not may_pass)
         is_mistake |= self.is_following and isinstance(error, _PROGRAM_ERRORS)
         if type(error).__name__ == "OutOfMemoryError" and self.memory_advice:
-            message = f"{_ALLOCATOR_FIGURES.sub('', message)}. {self.memory_advice}"
+            summary = abridged(str(error).partition(". GPU ")[0])  # The allocator's figures follow.
+            message = f"OutOfMemoryError: {summary}{line_of(error)}. {self.memory_advice}"
             is_mistake |= self.may_not_fit
         elif CHECKED_EPOCH_STEPS and isinstance(error, subprocess.CalledProcessError):
             message += ". In a check, a program may not change files; skip it if TESON_CHECK is set"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import collections
-import ctypes
 import dis
 import functools
 import itertools
@@ -15,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from teson.common.encoding.codec import FROZEN_DICTS
-from teson.common.own_code import is_user_file
+from teson.common.own_code import is_user_file, write_back_locals
 
 ATOMS = (type(None), bool, int, float, str, bytes)
 _ELEMENTS_MAX = 16  # `walk` visits this many elements of a list, and four times as many of a dict.
@@ -51,8 +50,7 @@ class Variable(NamedTuple):
             self.owner.cell_contents = value
         elif isinstance(self.owner, types.FrameType):
             self.owner.f_locals[self.key] = value
-            if sys.version_info < (3, 13):  # Before Python 3.13, `f_locals` is a copy.
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.owner), 0)
+            write_back_locals(self.owner)
         elif isinstance(self.owner, Variable):
             items = self.owner.read()
             self.owner.assign((*items[: self.key], value, *items[self.key + 1 :]))

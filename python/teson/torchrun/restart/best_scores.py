@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from teson.common.file_events import muted
-from teson.common.own_code import is_user_file
+from teson.common.own_code import is_user_file, write_back_locals
 from teson.torchrun.restart import variables
 
 Scores = dict[str, tuple[float | None, float]]  # each variable's first and present value
@@ -54,7 +54,7 @@ class BestScores:
             is_between = None not in (first, now) and (now < best) == (now > first)
             if now == first or is_between:
                 holder[name] = best
-                variables.apply(frame)
+                write_back_locals(frame)
 
 
 def _variables() -> Iterator[tuple[str, Any, str, types.FrameType]]:

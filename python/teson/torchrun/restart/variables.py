@@ -1,8 +1,7 @@
-"""Reads and sets the variables of the script's running functions."""
+"""Reads the variables of the script's running functions."""
 
 from __future__ import annotations
 
-import ctypes
 import inspect
 import sys
 import traceback
@@ -23,9 +22,3 @@ def of_script() -> Iterator[tuple[FrameType, Any]]:
             yield frame, variables
             if _COPIES_LOCALS and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
                 variables.clear()  # The copy would keep the last step's tensors alive.
-
-
-def apply(frame: FrameType) -> None:
-    """Lets a change of the variables that `of_script` has just yielded reach their function."""
-    if _COPIES_LOCALS:
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 import sqlite3
 import subprocess
 import tempfile
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from baselines import baseline
 from harness import HANG_SECONDS
-from interpreter import PYTHON
+from interpreter import PACKAGE, PYTHON
 from torchrunning import MATCHES, SCRIPTS, TWO, environment, expect, start
 
 from teson.torchrun.files.protection import has_forgotten_score
@@ -184,3 +185,34 @@ def test_scores_are_found_by_their_use_and_settings_are_left_alone():
 
     saved, _ = attempt([3.0, 1.0, 2.0], limit=7.0)
     assert attempt([4.0], 8.0, json.loads(json.dumps(saved)))[1] == (1.0, 2, 1.0, 4.0, 0.0, 8.0)
+
+
+@baseline
+def torchruns_histories(case):
+    (folder := case.folder / "plain").mkdir()
+    words = [PYTHON, "-m", "torch.distributed.run", "--standalone", *TWO, SCRIPTS / "histories.py"]
+    variables = environment() | {"PYTHONPATH": str(PACKAGE)}
+    subprocess.run(map(str, words), cwd=folder, env=variables, timeout=HANG_SECONDS, check=True)
+    return histories_in(folder)
+
+
+def histories_in(folder):
+    names = (f"{kind}-{rank}.json" for kind in ("history", "curves") for rank in (0, 1))
+    return "\n".join((folder / name).read_text() for name in names)
+
+
+@pytest.mark.slow
+def test_files_that_are_written_from_unsaved_lists_keep_their_entries(case):
+    expect(start(case, *TWO, SCRIPTS / "histories.py", KILL="13 28", PYTHONPATH=PACKAGE), 0)
+    assert histories_in(case.folder) == torchruns_histories(case)
+
+
+@pytest.mark.soak
+def test_unsaved_lists_outlast_a_stop_right_after_a_save(case):
+    words = [*TWO, SCRIPTS / "histories.py"]
+    run = start(case, *words, WAIT=11, PYTHONPATH=PACKAGE)
+    run.wait_step(11)
+    run.process.send_signal(signal.SIGTERM)
+    expect(run, 1, "stopped")
+    expect(start(case, *words, PYTHONPATH=PACKAGE), 0, "resumed from step")
+    assert histories_in(case.folder) == torchruns_histories(case)

@@ -37,7 +37,7 @@ class Channel:
         self.socket = socket.socket(fileno=descriptor)
         self.socket.setblocking(True)  # whatever default timeout the script has set
         self._lock = threading.RLock()  # A signal handler may save.
-        self._rest = b""
+        self._rest = bytearray()
 
     def send(self, message: Message) -> None:
         """Sends a message, and ignores a closed connection, which `receive` will report."""
@@ -53,5 +53,8 @@ class Channel:
             piece = b""
         if not piece:
             raise EOFError
-        *lines, self._rest = (self._rest + piece).split(b"\n")
+        self._rest += piece
+        if b"\n" not in piece:  # A long message must not be searched again for each piece.
+            return []
+        *lines, self._rest = self._rest.split(b"\n")
         return [decode(json.loads(line.decode())) for line in lines]

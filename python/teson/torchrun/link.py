@@ -57,6 +57,7 @@ class Link:
         self.awaits_data: Callable[[], bool] = lambda: False
         self.on_boundary: Callable[[], object] = lambda: None
         self.on_save: Callable[[int], None] = lambda _: None
+        self.on_due_save: Callable[[], None] = lambda: None
         self.gpu_queue = collectives.GpuQueue(functools.partial(self.warn, Topic.NOT_CHECKED))
         self._node = node
         self._failed_hooks: set[str] = set()
@@ -177,7 +178,9 @@ class Link:
             self.due_snapshot = self._snapshot_at.pop(self._boundaries, self.due_snapshot)
             due = {each for each in self._save_at if each <= self._boundaries}
             self._save_at -= due
-            return bool(due)
+        if due:
+            self.guarded(self.on_due_save)
+        return bool(due)
 
     def wait_for_verdict(self, seconds: float) -> None:
         with self._agreement:

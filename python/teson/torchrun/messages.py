@@ -611,7 +611,7 @@ class Appended(Local):
 @dataclass
 class Recorded(Local):
     path: str  # a file in the run folder; see restart/continuation.py
-    text: str
+    text: str  # An empty text removes the file.
 
 
 @dataclass

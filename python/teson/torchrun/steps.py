@@ -100,6 +100,7 @@ class Steps:
         self.on_step: list[Callable[[], None]] = []  # called just before a step is reported
         self._link = link
         self.continuation = Continuation(link, self._find_weights)
+        self.on_step.append(self.continuation.end_step)
         self.passes = Passes(link, self._on_model, self.continuation)
         self._optimizers = weakref.WeakSet[Any]()
         # The units of each optimizer, by the id of the unit's first parameter.

@@ -18,6 +18,8 @@ _PATIENCE_SECONDS = 5
 
 
 def write_record(record: messages.Recorded) -> None:
+    if not record.text:
+        return Path(record.path).unlink(missing_ok=True)
     with replacing(Path(record.path)) as file:
         file.write(record.text.encode())
 

@@ -8,17 +8,13 @@ go with the score.
 
 from __future__ import annotations
 
-import argparse
 import ast
 import functools
-import linecache
-import sys
 import types
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from teson.common.file_events import muted
-from teson.common.own_code import is_user_file, write_back_locals
+from teson.common.own_code import write_back_locals
 from teson.torchrun.restart import variables
 
 Scores = dict[str, tuple[float | None, float]]  # each variable's first and present value
@@ -77,20 +73,14 @@ def _variables() -> Iterator[tuple[str, Any, str, types.FrameType]]:
 @functools.lru_cache(maxsize=1024)
 def _tracked_by(cls: type) -> frozenset[str] | None:
     """Returns None for a library's class."""
-    if cls in (argparse.Namespace, types.SimpleNamespace):
-        return frozenset()
-    file = getattr(sys.modules.get(cls.__module__), "__file__", "")
-    return _tracked_in(file) if file and is_user_file(file) else None
+    file = variables.source_of(cls)
+    return None if file is None else _tracked_in(file)
 
 
 @functools.cache
 def _tracked_in(file: str) -> frozenset[str]:
     """Returns the names of variables, attributes and keys that hold a running best."""
-    try:
-        with muted():
-            nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    except (SyntaxError, ValueError):  # The file has been edited, or is no source.
-        return frozenset()
+    nodes = variables.nodes_of(file)
     tests = (x for x in nodes if isinstance(x, ast.Compare) and isinstance(x.ops[0], _ORDERINGS))
     compared = [_parts(test) for test in tests]
     targets = set()

@@ -1,13 +1,17 @@
 """Carries over a restart what a script's checkpoint may lack.
 
-The random generators and the best scores are put back. Modules and schedulers are only compared,
-since the script may have its own reasons for their state.
+The random generators, the best scores and the histories are put back. Modules and schedulers are
+only compared, since the script may have its own reasons for their state.
 
 A restart reaches its loop by another path than the run did, and a validation or a loader draws
 numbers on the way. So each rank records its generators at the *places* that both paths share: where
 a DataLoader begins a pass, and where a model is called. A place is known by the text of the lines
 on the stack, which survives an edit elsewhere in the script. A restart that comes to such a place
 with the weights of a recorded step takes the states from that record.
+
+Histories are too large to record in every step. They are read at the end of the step after a save,
+by when every rank knows of that save, and the restart gets them at the same point. Since no step
+may follow, a rank that saves reads them then too, for the restart's first call.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from teson.torchrun.messages import Verdict
 from teson.torchrun.restart import census, generators
 from teson.torchrun.restart.best_scores import BestScores, Scores
 from teson.torchrun.restart.generators import States
+from teson.torchrun.restart.histories import Histories
 
 _RECENT_STEPS = 32  # A thread may begin to write a checkpoint so many steps after its export.
 _STORED_MAX = 8
@@ -70,7 +75,35 @@ class Continuation:
         self._first_tensors: dict[str, int] | None = None
         self._is_compared = False
         self._has_called_model = False
+        self._histories = Histories()
+        self._unsent: dict[int, str] = {}  # by step: the histories, until that step is saved
+        self._due_histories: dict[str, str] = {}  # to be restored at the end of this step
         link.on_save = self._on_save
+        link.on_due_save = self._read_histories
+
+    def end_step(self) -> None:
+        """Call it before the step is reported, which completes the checkpoint before that step."""
+        due, self._due_histories = self._due_histories, {}
+        self._histories.restore(due)
+        if self._step in self._saved_steps or self._step in self._unsent:
+            self._read_histories(is_after_step=True)
+        elif not self._step:
+            self._histories.note()
+
+    def _read_histories(self, is_after_step: bool = False) -> None:
+        if self._step:
+            found = self._histories.read(only_lasting=not is_after_step)
+            with self._lock:
+                self._unsent[self._step] = json.dumps([is_after_step, found])
+            self._store_if_saved(self._step)
+
+    def _restore_histories(self, earlier: Record) -> None:
+        with muted(), contextlib.suppress(OSError):
+            is_after_step, found = json.loads(self._file(earlier).read_text())
+            if is_after_step:
+                self._due_histories = found
+            else:
+                self._histories.restore(found)
 
     def on_step(self, step: int, weights: int) -> None:
         """`weights` is 0 if the step has not changed them, so that they do not identify it."""
@@ -81,11 +114,13 @@ class Continuation:
         with self._lock:
             self._recent[step] = self._record
             self._recent.pop(step - _RECENT_STEPS, None)
+            self._unsent.pop(step - _RECENT_STEPS, None)
         self._store_if_saved(step)
 
     def on_export(self) -> None:
         self._note_for_load()
         self._record.scores = self.best_scores.read()
+        self._read_histories()
         if self._link.rank == 0:  # Under DDP, the other ranks' buffers are rightly lost.
             self._record.censuses = [census.take_census()]
 
@@ -113,6 +148,7 @@ class Continuation:
             return
         if (earlier := self._find_record()) and not self._is_compared:
             self._compare(earlier, place)
+            self._restore_histories(earlier)
         if earlier:
             generators.set_states(earlier.places.get(place, {}))
             self.best_scores.restore(earlier.scores)
@@ -120,6 +156,8 @@ class Continuation:
         states = record.places[place] = generators.get_states()
         if not self._has_called_model:
             self._has_called_model = True
+            if not self._step:
+                self._histories.note()
             # From the other generators, a script may draw after its load, as for a split.
             record.at_load = generators.differing(record.at_load, states)
             if record.censuses and self._step in self._saved_steps:
@@ -136,8 +174,10 @@ class Continuation:
         if not self._record.passes:
             self._record.at_load = generators.get_states()
 
-    def _file(self) -> Path:
-        return Path(self._link.job.kept).with_name("random") / f"{self._link.rank}.json"
+    def _file(self, record: Record | None = None) -> Path:
+        """Returns the file of this rank's records, or that of one record's histories."""
+        name = f"{self._link.rank}-{record.weights}" if record else self._link.rank
+        return Path(self._link.job.kept).with_name("random") / f"{name}.json"
 
     def _find_record(self) -> Record | None:
         if not self._is_restart or self._link.verdict != Verdict.PENDING or self._link.is_detached:
@@ -171,10 +211,14 @@ class Continuation:
         with self._lock:
             record = self._recent.get(step)
             if step in self._saved_steps and record and record.weights:
+                if histories := self._unsent.pop(step, ""):
+                    self._link.send(messages.Recorded(str(self._file(record)), histories))
                 self._stored.pop(record.weights, None)
-                newest = [*self._stored.values(), record][-_STORED_MAX:]
-                self._stored = {each.weights: each for each in newest}
-                text = json.dumps([vars(each) for each in newest])
+                self._stored[record.weights] = record
+                if len(self._stored) > _STORED_MAX:
+                    oldest = self._stored.pop(next(iter(self._stored)))
+                    self._link.send(messages.Recorded(str(self._file(oldest)), ""))
+                text = json.dumps([vars(each) for each in self._stored.values()])
                 self._link.send(messages.Recorded(str(self._file()), text))
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import argparse
+import ast
 import inspect
+import linecache
 import sys
 import traceback
 from collections.abc import Iterator
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
 
+from teson.common.file_events import muted
 from teson.common.own_code import is_user_file
 
 _COPIES_LOCALS = sys.version_info < (3, 13)  # in `f_locals`
@@ -22,3 +26,19 @@ def of_script() -> Iterator[tuple[FrameType, Any]]:
             yield frame, variables
             if _COPIES_LOCALS and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
                 variables.clear()  # The copy would keep the last step's tensors alive.
+
+
+def source_of(cls: type) -> str | None:
+    """Returns the script's file that defines the class, "" for a namespace, or else None."""
+    if cls in (argparse.Namespace, SimpleNamespace):
+        return ""
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+    return file if is_user_file(file) else None
+
+
+@muted()
+def nodes_of(file: str) -> list[ast.AST]:
+    try:
+        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    except (SyntaxError, ValueError):  # The file has been edited, or is no source.
+        return []

@@ -108,3 +108,54 @@ print("weight", weight.item())
 """)
     text = launch(case, "run", ["a.py"], replicas=2, sets=["cluster.min_replicas=2"]).text()
     assert "weight -109.0" in text, text
+
+
+@pytest.mark.soak
+def test_a_warning_from_a_repeated_microbatch_is_shown_once(case):
+    (case.folder / "a.py").write_text("""import torch, teson
+from teson.launch.runtime import process
+from teson.notices import Cost, show
+job, weight, seen = teson.join(), torch.zeros((), requires_grad=True), []
+job.keep(weight=weight)
+def backward(x):
+    seen.append(x)
+    if process.worker().output._in_item is None:
+        show(Cost("only in a trial"))
+    (weight * x).backward()
+for step in job.steps(range(2)):
+    job.accumulate(backward, [2 * step, 2 * step + 1])
+""")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING).text()
+    assert text.count("teson: only in a trial") == 1, text
+
+
+@pytest.mark.slow
+def test_what_a_thread_only_reads_has_the_changes_of_all_microbatches(case):
+    (case.folder / "a.py").write_text("""import json, threading, time, torch, teson
+job, weight = teson.join(), torch.zeros((), requires_grad=True)
+job.keep(weight=weight)
+class Meter:
+    def __init__(self):
+        self.total, self.polls, self.seen = 0, 0, []
+    def update(self, x):
+        self.total += x
+    def watch(self):
+        while True:
+            self.polls += 1
+            self.seen.append(json.dumps([self.total, sums, numbers]))
+            assert self.polls == len(self.seen)
+            time.sleep(0.001)
+sums, numbers, meter = {"x": 0}, [], Meter()
+(thread := threading.Thread(target=meter.watch, daemon=True)).start()
+def backward(x):
+    sums["x"] += x
+    numbers.append(x)
+    meter.update(x)
+    time.sleep(0.005)
+    (weight * x).backward()
+for step in job.steps(range(6)):
+    job.accumulate(backward, range(4 * step, 4 * step + 4))
+print("RESULT", meter.total, sums, numbers, thread.is_alive())
+""")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING).text()
+    assert plain(case, ["a.py"]) in text, text

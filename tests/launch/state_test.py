@@ -124,7 +124,8 @@ def test_a_restart_restores_frozendicts_and_lazy_imports(case):
 
 @pytest.mark.slow
 def test_sums_threads_and_buffers_of_microbatches_are_those_of_plain_python(case):
-    plain(case, [SCRIPTS / "restart_checks.py", "first_tally", "threads", "large_buffers"])
+    checks = "first_tally", "new_tallies", "threads", "large_buffers"
+    plain(case, [SCRIPTS / "restart_checks.py", *checks])
 
 
 @pytest.mark.slow

@@ -328,6 +328,17 @@ TALLIES = [
     ("calls = []", "calls.append(x); x += len(calls) % 23 == 0", True),
     ("calls = []", "calls.append(x)\n if len(calls) == 23: x += sum(calls); calls.clear()", True),
     ("calls = []", "calls += [x] * (x % 3)", True),
+    ("calls = []", "calls += [x] * (x % 3); x += x == 27 and len(calls)", True),
+    ("calls = [0] * 99", "calls.append(x); x += x == 27 and len(calls)", True),
+    ("calls = []", "x += x == 27 and len([0] + calls); calls += [x] * (x % 3)", True),
+    ("from collections import deque; calls = deque(maxlen=9)", "calls.append(x)", True),
+    (
+        "from collections import deque; calls = deque(maxlen=40)",
+        "calls.append(x); x += x == 27 and len(calls)",
+        True,
+    ),
+    ("from heapq import heappush; calls = []", "heappush(calls, -x if x == 27 else x)", False),
+    ("calls = []", "if len(calls) < 6: calls.append(x)", True),
 ]
 TALLYING = """
 import os
@@ -357,6 +368,30 @@ def tallies(cases=TALLIES):
 
 def first_tally():
     tallies(TALLIES[:1])
+
+
+def new_tallies():
+    """Only a late microbatch reads the variable, in the first step that changes it."""
+    loop = """
+{}
+def item(x):
+    global calls
+    {}
+    model(torch.tensor([x / 9])).square().backward()
+for n in job.steps(range(4)):
+    job.accumulate(item, range(12))
+    optimizer.step(), model.zero_grad()
+"""
+    for parts in [
+        ("calls = []", "calls.append(x); x += 50 * (x == 9 and len(calls) == 10)"),
+        ("calls = 0", "calls += 1; x += 50 * (x == 9 and calls == 10)"),
+        (
+            "calls = [[], [], [], []]",
+            "calls[n].append(x); x += 50 * (x == 9 and len(calls[n]) == 10)",
+        ),
+    ]:
+        text, is_same = after_restarts(loop.format(*parts), [], replicas=2)
+        assert is_same and "teson:" not in text, (parts, text)
 
 
 def threads():

@@ -65,7 +65,7 @@ from teson.launch.state.stamps import backward_hooks
 from teson.launch.state.values import change_marker, is_data
 from teson.notices import AsUnderTorchrun, NotChecked, Notice
 
-from .independence.tallies import Doubts, Known, Tallies
+from .independence.tallies import WATCHED, Doubts, Known, Tallies
 from .independence.threads import ThreadReach, note_threads
 from .rounds import RoundKind, Workers, is_power_of_two
 
@@ -98,7 +98,7 @@ class Findings:
 
         self.rounds = collections.Counter[str]()  # the number of rounds so far, by call
         self.set_up = set[str]()  # the names of variables whose changes have stayed on this worker
-        self.threads: dict[CodeType, set[int]] = {}  # See `note_threads`.
+        self.threads: dict[CodeType, dict[str, int]] = {}  # See `note_threads`.
         self.changes_inputs = False
 
 
@@ -228,7 +228,7 @@ class SideEffects:
         backup.restore()
 
     def _without_logs(self) -> contextlib.AbstractContextManager[None]:
-        holders = (x for x in self.census.holders.values() if not self._may_be_threads(x, WHOLE))
+        holders = (x for x in self.census.holders.values() if not self._is_in_reach(x, WHOLE))
         return without_logs((each.value for each in holders), bool(self.findings.threads))
 
     @functools.cached_property
@@ -236,7 +236,10 @@ class SideEffects:
         return ThreadReach(self.census, self.findings.threads)
 
     def _may_be_threads(self, holder: Holder, key: Hashable) -> bool:
-        """Whether another thread may be using a place. Kept state is the same on all workers."""
+        """Whether another thread may be changing a place. Kept state is the same on all workers."""
+        return self._is_in_reach(holder, key) and self._reach.may_change(holder, key)
+
+    def _is_in_reach(self, holder: Holder, key: Hashable) -> bool:
         if not (self.findings.threads and self._reach.has(holder, key)):
             return False
         return holder.path()[0] not in self.registry.objects
@@ -326,8 +329,8 @@ class SideEffects:
             return False
         of_threads = [place for place in staying if self._may_be_threads(*place)]
         if not self._is_alone:
-            problem = "may not reach the others, since a thread of the script may be using it"
-            self._warn(of_threads, NotChecked(f"changed on one worker only, and {problem}"))
+            problem = "is changed by a thread of the script, so each worker has its own value"
+            self._warn(of_threads, AsUnderTorchrun(problem))
         staying = [place for place in staying if place not in of_threads]
         if names := _names(staying + large + orders):
             report.update({_UNSHARED: listed(names), "is_cumulative": False})  # See witness.py.
@@ -407,7 +410,8 @@ class SideEffects:
             self.census.update(is_thorough=False)
         unknown = self._unpack(reports)
         if observe and not is_complete:
-            if not self._are_independent(observe) or self._has_reset(reports):
+            is_rearranged = any(map(self._is_rearranged, self._by_item))
+            if not self._are_independent(observe, is_rearranged) or self._has_reset(reports):
                 return False
         self._merged = self._merge()
         if observe:
@@ -421,6 +425,13 @@ class SideEffects:
         lasting = [[path] for path in self._tallies.settle(by_item)]
         self.findings.dependences += [x for x in lasting if x not in self.findings.dependences]
         return any(by_item)
+
+    def _is_rearranged(self, place: Place) -> bool:
+        """Whether an item has done more than append to a tally, as `heapq` does unnoticed."""
+        if type(place[0].value) is not list or self._labels[place] not in self._tallies.known:
+            return False
+        changes = (each for each in self._by_item[place] if each is not _old(place))
+        return place[1] == WHOLE and any(type(each) is not Appended for each in changes)
 
     def _has_reset(self, reports: list[Changes]) -> bool:
         """Whether an item has overwritten a sum that another item has changed too."""
@@ -530,14 +541,14 @@ class SideEffects:
             merged[place] = options[0]
         return merged
 
-    def _are_independent(self, observe: Observe) -> bool:
+    def _are_independent(self, observe: Observe, is_rearranged: bool) -> bool:
         """Whether merging gives plain Python's result. Holds a trial if one is due."""
         findings = self.findings
         labels = self._labels
         changed = {label[:-1] if label[-1] == _REPLACED else label for label in labels.values()}
         is_known = any(changed.issuperset(each) for each in findings.dependences)
         is_due = self.workers.step >= findings.next_trials.get(self.kind.name, 0)
-        is_due &= not self.is_continued
+        is_due = is_rearranged or (is_due and not self.is_continued)
         for place, label in labels.items():
             is_due |= label not in findings.rules
             findings.rules[label] = self._rules_of(place)
@@ -559,7 +570,7 @@ class SideEffects:
                 # Some culprits may be innocent, and go on changing without the others.
                 findings.next_trials[self.kind.name] = 0
                 return False
-            is_due = False
+            is_due = is_rearranged
         return not any(self.workers.of_shards(any(map(self._is_open, self._by_item))))
 
     def _is_tally(self, place: Place, rules: dict[Path, list[str]]) -> bool:
@@ -567,7 +578,9 @@ class SideEffects:
         label = self._labels[place]
         if label[-1] != key or "sum" not in rules[label] or place not in self._by_item:
             return False
-        is_list = key == WHOLE and type(holder.value) is list
+        if self._is_in_reach(holder, key):  # A thread that reads it could fail on a stand-in.
+            return False
+        is_list = key == WHOLE and type(holder.value) in WATCHED
         return (is_list or type(_old(place)) in (int, float)) and not _is_trl_sum(*place)
 
     def _hold_trial(self, observe: Observe, count: int, places: list[Place]) -> list[list[Place]]:
@@ -579,14 +592,10 @@ class SideEffects:
         results, observed = self._changes_in_order(observe, count)
         # A trial must compare the items in order with the same items alone.
         has_own_batches = any(self.workers.of_shards(has_unrepeatable_data()))
-        own = self._changes_alone(observe, count) if has_own_batches else []
-        # The round's items have not had the true length of a list that is about to be learnt.
-        lists = (x for x in places if x[1] == WHOLE and self._is_tally(x, self.findings.rules))
-        is_new = any(self._labels[each] not in self._tallies.known for each in lists)
-        if any(self.workers.of_shards(is_new)) and self._differ_alone(observe, results):
-            self._doubts.append({})
+        own = self._changes_alone(observe, range(count)) if has_own_batches else []
+        known = set(self._tallies.known)
         rules = self.findings.rules.copy()
-        unmerged = {}
+        unmerged = []
         for place in self._by_item.keys() & places:
             old = _old(place)
             label = self._labels[place]
@@ -599,9 +608,12 @@ class SideEffects:
             else:
                 self._tallies.known.pop(label, None)
             if not rules[label] and not self._is_discarded(place[0]):
-                unmerged[place] = values
+                unmerged.append(place)
 
         needs_order = self._differ_alone(observe, results) or self._has_unshared
+        # The round's items have run without a new tally's stand-in, and any of them may read it.
+        if any(self.workers.of_shards(not known.issuperset(self._tallies.known))):
+            self._changes_alone(observe, range(_TRIAL_ITEMS, self.count))
         if any(self.workers.of_shards(bool(self._doubts))):
             self._are_doubted([{}, *self._doubts])
             return []
@@ -615,18 +627,21 @@ class SideEffects:
                 return [places]
         return [[place] for place in self._repeatable(observe, count, unmerged)]
 
-    def _repeatable(self, observe: Observe, count: int, unmerged: Values) -> list[Place]:
+    def _repeatable(self, observe: Observe, count: int, unmerged: list[Place]) -> list[Place]:
         """Returns the places that get the same values again. No order makes a timer exact."""
         if not any(self.workers.of_shards(bool(unmerged))):
             return []
-        again = self._changes_alone(observe, count)
+        # The round's own values may differ from these only through a tally's stand-in.
+        pairs = list(zip(*(self._changes_alone(observe, range(count)) for _ in range(2))))
         timers = [
             place
-            for place, values in unmerged.items()
-            if not all(_agree(place, x, y.get(place, _old(place))) for x, y in zip(values, again))
+            for place in unmerged
+            if not all(_agree(place, *(x.get(place, _old(place)) for x in each)) for each in pairs)
         ]
         for place in timers:
             self.findings.rules[self._labels[place]] = [_default_rule(place)]
+            if self._is_tally(place, self.findings.rules):
+                self._tallies.learn(self._labels[place], _old(place), self._by_item[place])
         self._warn(
             timers,
             NotChecked(
@@ -661,11 +676,11 @@ class SideEffects:
                     return True
         return False
 
-    def _changes_alone(self, observe: Observe, count: int) -> list[Values]:
-        """Returns the changes that each of the first `count` items makes on this worker."""
+    def _changes_alone(self, observe: Observe, numbers: range) -> list[Values]:
+        """Returns the changes that each of these items makes on this worker."""
         changes = []
         with self._repeating():
-            for number in range(count):
+            for number in numbers:
                 observe(number)
                 changes.append(self._latest)
         return changes
@@ -719,7 +734,7 @@ def _undo_tables(changed: list[Holder]) -> list[str]:
 def _label(holder: Holder, path: Path, key: Hashable) -> Path:
     """Returns a variable's key in Findings. The entries of a growing or long table share one."""
     is_added = type(key) is not str and holder.get(key) is MISSING
-    return *path, None if is_added or holder.size() > LONG else key
+    return *path, None if key != WHOLE and (is_added or holder.size() > LONG) else key
 
 
 def _default_rule(place: Place) -> str:

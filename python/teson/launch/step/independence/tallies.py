@@ -1,13 +1,13 @@
 """Proves in each round that no item depends on what earlier items have added to a variable.
 
-A *tally* is a number or a list that items add to. An item that runs apart from the earlier items
-cannot know the tally's true value, and so starts from one of these:
+A *tally* is a number, list or deque that items add to. An item that runs apart from the earlier
+items cannot know the tally's true value, and so starts from one of these:
 
-- A *meter* is a number that items do not read. The item gets an `_Unknown`, which can only be
-  added to.
-- A *counter* is a number that items read. The item gets the value that it has if each earlier item
-  has added the usual *stride*, and must add that stride itself.
-- A list gets an `_Unknown` for each element of the earlier items, by its stride likewise.
+- A *meter* is a tally that items do not read. For a number, the item gets an `_Unknown`, which can
+  only be added to. A list or a deque has a class during the item that notices other uses.
+- A *counter* is a tally that items read. The item gets the value that it has if each earlier item
+  has added the usual *stride*, and must add that stride itself. For a list, that is its length, and
+  the earlier items' elements are `_Unknown`.
 
 An item that does anything else reports a *doubt*, and the round is computed again in order.
 """
@@ -15,9 +15,11 @@ An item that does anything else reports a *doubt*, and the round is computed aga
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import math
 import operator
 import weakref
+from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
@@ -26,8 +28,7 @@ from teson.launch.state.holders import WHOLE, Appended, Holder, Path, are_identi
 from teson.launch.state.values import map_leaves
 
 # For a tally's path: its stride, whether items read it, and the number of doubted rounds in a row.
-# A list whose items append different numbers of elements has the stride None, and is not checked.
-Known = dict[Path, tuple[int | None, bool, int]]
+Known = dict[Path, tuple[int, bool, int]]
 # For a tally's path: what the item has added in the place of the stride, or None after a read.
 Doubts = dict[Path, int | None]
 _LASTING_DOUBTS = 3  # A new counter takes two rounds: one for the read, and one for its stride.
@@ -68,6 +69,35 @@ class _Unknown:
         return func(*map_leaves(_plain, args), **map_leaves(_plain, kwargs or {}))
 
 
+class _WatchedList(list[Any]):
+    """The class of a list that is only appended to. Any other use makes it a plain list again."""
+
+    __slots__ = ()
+
+
+class _WatchedDeque(deque[Any]):
+    __slots__ = ()
+
+
+WATCHED: dict[type, type] = {list: _WatchedList, deque: _WatchedDeque}
+
+
+def _set_class(values: object, cls: type) -> None:
+    """Python refuses to assign a list's `__class__`, although both classes have the same layout.
+
+    Another object in the list's place would miss the reads through the script's other names."""
+    offset = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)
+    ctypes.c_void_p.from_address(id(values) + offset).value = id(cls)
+
+
+def _ending_watch(plain: type, name: str) -> Callable[..., Any]:
+    def use(values: object, /, *arguments: object, **keywords: object) -> Any:
+        _set_class(values, plain)
+        return getattr(values, name, lambda _: NotImplemented)(*arguments, **keywords)
+
+    return use
+
+
 def _plain(value: object) -> Any:
     return value._read() if type(value) is _Unknown else value
 
@@ -88,6 +118,12 @@ def _add_reads() -> None:
     reads |= {"rsub": _reading(operator.sub, order=-1), "divmod": _reading(divmod)}
     for name, method in reads.items():
         setattr(_Unknown, f"__{name}__", method)
+    # Of these, the first three append, and the others do not touch the elements.
+    harmless = "append extend __iadd__ __new__ __init__ __getattribute__ __class_getitem__".split()
+    for plain, watched in WATCHED.items():
+        methods = {name for name, each in vars(plain).items() if callable(each)}
+        for name in {"__radd__", "__reduce_ex__", *methods}.difference(harmless):
+            setattr(watched, name, _ending_watch(plain, name))
 
 
 _add_reads()
@@ -110,8 +146,7 @@ class Tallies:
             strides = {len(each.tail) if type(each) is Appended else 0 for each in by_item}
         else:
             strides = {new - old if type(new) is type(old) is int else 0 for new in by_item}
-        irregular = None if type(old) is list else 0
-        self.known.setdefault(path, (strides.pop() if len(strides) == 1 else irregular, False, 0))
+        self.known.setdefault(path, (strides.pop() if len(strides) == 1 else 0, False, 0))
 
     @contextlib.contextmanager
     def item(self, number: int, follows_earlier: bool) -> Iterator[None]:
@@ -126,10 +161,14 @@ class Tallies:
                 except KeyError:
                     continue
                 key = path[-1]
-                if stride is None:
-                    continue
-                if key == WHOLE and type(holder.value) is list:
-                    stack.enter_context(self._list(path, holder.value, number, stride))
+                if key == WHOLE and type(values := holder.value) in WATCHED:
+                    is_counted = is_read and type(values) is list
+                    if is_counted:
+                        stack.enter_context(self._padded(path, values, number * stride, stride))
+                    elif number and type(values) is list:  # Native code may bypass its methods.
+                        stack.enter_context(self._padded(path, values, 1, None))
+                    if number and not is_counted:
+                        stack.enter_context(self._watching(path, values))
                 elif type(holder.get(key)) not in (int, float):
                     continue
                 elif key in holder.differences():  # A cell is also a variable of its frame.
@@ -165,17 +204,30 @@ class Tallies:
             self.doubts[path] = new - start if type(new) is type(old) is int else None
 
     @contextlib.contextmanager
-    def _list(self, path: Path, values: list[Any], number: int, stride: int) -> Iterator[None]:
+    def _watching(self, path: Path, values: Any) -> Iterator[None]:
+        plain = type(values)
+        _set_class(values, WATCHED[plain])
+        try:
+            yield
+            if type(values) is plain:
+                self.doubts[path] = None
+        finally:
+            _set_class(values, plain)
+
+    @contextlib.contextmanager
+    def _padded(
+        self, path: Path, values: list[Any], count: int, stride: int | None
+    ) -> Iterator[None]:
         size = len(values)
-        end = size + number * stride
-        padding = [_Unknown(0.0, path, self)] * (end - size)
+        end = size + count
+        padding = [_Unknown(0.0, path, self)] * count
         values += padding
         yield
         if len(values) < end or not are_identical(values[size:end], padding):
             self.doubts[path] = None
             return
         del values[size:end]
-        if len(values) != size + stride:
+        if stride is not None and len(values) != size + stride:
             self.doubts.setdefault(path, len(values) - size)
 
     def explain(self, error: Exception) -> bool:
@@ -193,11 +245,9 @@ class Tallies:
         for path, (stride, is_read, rounds) in self.known.items():
             added = [each[path] for each in by_item if path in each]
             is_even = None not in added and added == added[:1] * len(by_item)
-            if path[-1] == WHOLE:
-                stride = None if added and None not in added else stride
-            elif added and is_even:
-                stride = added[0]
-            elif added:  # A number that grows unevenly is a meter again, since reads may be rare.
+            if added and is_even:
+                stride = added[0] or 0
+            elif added:  # A tally that grows unevenly is a meter again, since reads may be rare.
                 is_read = not is_read or len(added) == 1
             self.known[path] = stride, is_read, rounds + 1 if added else 0
         return [path for path, (_, _, rounds) in self.known.items() if rounds >= _LASTING_DOUBTS]

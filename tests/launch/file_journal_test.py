@@ -397,3 +397,33 @@ def test_a_connection_closes_although_its_transaction_is_partly_committed(tmp_pa
     database.close()
     with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as other:
         assert other.execute("select * from rows").fetchall() == [(1,)]
+
+
+@pytest.mark.slow
+def test_mappings_of_earlier_files_have_one_writer_from_their_first_change(case):
+    (case.folder / "a.py").write_text(f"""{LOOP}
+import numpy
+names = "before", "within", "by_items", "renamed"
+before, within, by_items, renamed = (numpy.memmap(name, "u1", "r+") for name in names)
+if rank == 0:
+    before[0] += 1
+def note(number):
+    by_items[number] = number + 1
+for step in job.steps(range(4)):
+    train()
+    if rank == 0 and step > 1:
+        within[0] += step
+    job.map(note, range(4 * step, 4 * step + 4))
+if rank == 0:
+    renamed[0] += 1
+    os.rename("renamed", "final")
+job.once(lambda: print(before, within, renamed))
+""")
+    for name, size in ("before", 1), ("within", 1), ("by_items", 16), ("renamed", 1):
+        (case.folder / name).write_bytes(bytes(size))
+    launch(case, "run", ["a.py"], replicas=2, sets=["cluster.min_replicas=2"])
+    found = [
+        list((case.folder / x).read_bytes()) for x in ("before", "within", "final", "by_items")
+    ]
+    assert found == [[1], [2 + 3], [1], list(range(1, 17))]
+    assert not (case.folder / "renamed").exists()

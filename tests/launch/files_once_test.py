@@ -27,6 +27,10 @@ rank = int(os.environ.get("RANK", 0))
 def train():
     job.accumulate(lambda x: (weight * x).backward(), [1, 2])
 """
+NO_LANDLOCK = """
+import teson.launch.files.landlock
+teson.launch.files.landlock.version = lambda: 0
+"""
 EXPORTS = """
 os.system(f"rm -rf {sys.argv[1]}/exports; mkdir -p {sys.argv[1]}/exports")
 subprocess.run(f"rm -f {sys.argv[1]}/exports/*", shell=True, check=True)
@@ -203,6 +207,33 @@ def test_a_block_that_all_workers_run_writes_once_although_its_main_process_dies
     rows = sqlite3.connect(case.folder / "steps.db").execute("select * from steps").fetchall()
     assert [str(step) for (step,) in rows] == list("012345")
     assert (case.folder / "by_program").read_text().split() == list("012345")
+
+
+@pytest.mark.soak
+def test_without_landlock_programs_change_files_once_and_still_answer_and_set_up(case):
+    setup = """
+subprocess.run(["cp", "a.py", f"scratch-{os.getpid()}"], check=True)
+assert os.path.exists(f"scratch-{os.getpid()}")
+assert subprocess.check_output(["echo", "."]) == b".\\n"
+"""
+    (case.folder / "a.py").write_text(NO_LANDLOCK + LOOP + setup + EXPORTS)
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=3"]}
+    launch(case, "run", ["a.py", "."], options=["--steps=6"], **kill)
+    launch(case, "run", ["a.py", "."])
+    assert sorted(each.stem for each in case.folder.glob("exports/*")) == list("12345678")
+
+    (case.folder / "a.py").write_text(NO_LANDLOCK + LOOP + REPEATED)
+    launch(case, "guarded", ["a.py"], replicas=2, sets=WAITING)
+    assert (case.folder / "by_program").read_text().split() == list("012345")
+
+
+@pytest.mark.soak
+def test_without_landlock_a_program_that_removes_a_result_unannounced_stops_the_run(case):
+    (case.folder / "clean.sh").write_text("rm -f exports/*")
+    (case.folder / "a.py").write_text(f"{NO_LANDLOCK}{LOOP}os.system('sh clean.sh'){EXPORTS}")
+    launch(case, "run", ["a.py", "."], options=["--steps=2"])
+    text = launch(case, "run", ["a.py", "."], status=2).text()
+    assert "has run again, and removed" in text and "exports/1.pt" in text, text
 
 
 @pytest.mark.slow

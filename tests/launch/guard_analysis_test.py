@@ -156,6 +156,8 @@ def test_libraries_outside_site_packages_are_not_the_users_code(tmp_path, monkey
         "my-packages/train.py": True,
         "target/tool/core.py": False,  # by `pip install --target`
         "target/train.py": True,
+        "target/spack/core.py": False,  # Its metadata lists no files.
+        "target/debian.py": False,
         "checkout/trl/__init__.py": False,  # on PYTHONPATH
         "checkout/trl/trainer/core.py": False,
         "checkout/examples/trl/train.py": True,
@@ -164,6 +166,10 @@ def test_libraries_outside_site_packages_are_not_the_users_code(tmp_path, monkey
     for name in (*files, "target/tool-1.dist-info/RECORD"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("tool/core.py,sha256=0,0\n")
+    for name in ("target/spack-1.dist-info", "checkout/project.egg-info"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "target/python_debian-1.egg-info").mkdir()
+    (tmp_path / "target/python_debian-1.egg-info/top_level.txt").write_text("debian\n")
     for folder in ("target", "checkout"):
         monkeypatch.syspath_prepend(tmp_path / folder)
     monkeypatch.delitem(sys.modules, "trl", raising=False)

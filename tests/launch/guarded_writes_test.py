@@ -3,13 +3,12 @@
 import pickle
 import random
 import re
+import subprocess
 
 import pytest
 import sweeps
 from interpreter import needs
 from launching import SCRIPTS, launch
-
-from teson.launch.files.one_writer.written_files import WrittenFiles
 
 pytestmark = [pytest.mark.soak, pytest.mark.forks("torch")]
 
@@ -93,11 +92,10 @@ def test_guarded_writes_with_kills(case, seed):
     run_and_check(case, 3, deaths, [kill])
 
 
-def test_native_writes_of_several_workers_stop_the_run_and_those_of_others_do_not(case):
-    if not WrittenFiles().tells_writers:
-        pytest.skip("fanotify is not allowed here")
-    needs("pyarrow")
-    (case.folder / "a.py").write_text("""import ctypes, os, pyarrow.parquet, torch, teson
+NATIVE = """import ctypes, os, sys, time, pyarrow.parquet, torch, teson
+from teson.launch.files.one_writer import written_files
+if "no_fanotify" in sys.argv:
+    written_files._FAN_INIT = -1
 rank, libc, pq = int(os.environ.get("RANK", 0)), ctypes.CDLL(None), pyarrow.parquet
 job, weight = teson.join(), torch.ones((), requires_grad=True)
 job.keep(weight=weight)
@@ -112,20 +110,37 @@ for step in job.steps(range(4)):
     if rank == 0:
         pq.write_table(pyarrow.table({"pid": [os.getpid()]}), "out/table.parquet")
         add_line(f"out/own-{os.getpid()}.txt")
-        os.system("echo text >>out/by_program.txt")
+        os.system("for n in 1 2 3 4; do echo text >>out/by_program$(true).txt; done")
         print(last := step, file=log)
+        time.sleep(0.3)
         if step == 2:
-            add_line("out/native.txt")
+            os.makedirs(sys.argv[1], exist_ok=True)
+            add_line(f"{sys.argv[1]}/native.txt")
     job.once(int)
     assert pq.read_table("out/table.parquet")["pid"].to_pylist() == [leader]
 print(last)
-""")
-    run = launch(case, "run", ["a.py"], replicas=3, sets=["cluster.min_replicas=3"], status=1)
+"""
+
+
+@pytest.mark.parametrize("folder", ["out", "new"])
+@pytest.mark.parametrize("kernel", ["as_it_is", "no_fanotify"])
+def test_native_writes_of_several_workers_stop_the_run_and_those_of_others_do_not(
+    case, folder, kernel
+):
+    needs("pyarrow")
+    (case.folder / "a.py").write_text(NATIVE)
+    loop = "while :; do echo text >>neighbour.txt; sleep 0.05; done"
+    with subprocess.Popen(loop, shell=True, cwd=case.folder) as neighbour:
+        try:
+            three = {"replicas": 3, "sets": ["cluster.min_replicas=3"]}
+            run = launch(case, "run", ["a.py", folder, kernel], status=1, **three)
+        finally:
+            neighbour.kill()
     assert set(re.findall(r"written '.*/(.*?)'", run.text())) == {"native.txt"}, run.text()
     assert "Write it in job.once()" in run.summary()["reason"]
 
 
-def test_native_writes_before_training_are_named_if_all_workers_make_them(case):
+def test_native_writes_before_training_stop_the_run_if_all_workers_make_them(case):
     (case.folder / "a.py").write_text("""import os, torch, teson
 rank = int(os.environ.get("RANK", 0))
 def write(name):
@@ -156,12 +171,15 @@ for step in job.steps(range(2)):
     if rank == 0:
         job.once(lambda: write(f"once_{step}"))
 """)
-    text = launch(case, "run", ["a.py"], replicas=3, sets=["cluster.min_replicas=3"]).text()
+    three = {"replicas": 3, "sets": ["cluster.min_replicas=3"]}
+    text = launch(case, "run", ["a.py"], options=["--accept-changes"], **three).text()
     writers = {each.name: len(each.read_text().split()) for each in case.folder.glob("out/*")}
     shared = ["everywhere"]
     single = "observed repeated if_missing alone once nested once_0 once_1".split()
     assert writers == dict.fromkeys(shared, 3) | dict.fromkeys(single, 1), text
-    assert sorted(re.findall(r"has written '.*/(\w+)' during a guarded", text)) == shared, text
+    assert sorted(re.findall(r"have written '.*/(\w+)' through", text)) == shared, text
+    text = launch(case, "stopped", ["a.py"], status=2, **three).text()
+    assert "out/everywhere' through native code or a program" in text, text
 
 
 def test_a_guarded_change_of_sharded_weights_is_refused_with_its_place(case):

@@ -134,11 +134,13 @@ def _record_changes(worker: process.Process) -> None:
     is_ours = functools.partial(is_own_entry, run_dir=run_dir)
     file_events.listen(functools.partial(first_blocks.note, is_ours), wants_details=True)
     own.listen()
+    programs.listeners.append(own.undiverted.on_program)
     commands.announce_programs(is_scripts_call)
-    renames = dict.fromkeys(("rename", "replace") if worker.has_peers else (), own.unguarded.rename)
-    _for_life.enter_context(
-        intercepting(own.open_file, None, write=own.write_descriptor, **renames)
-    )
+    in_os: dict[str, compat.Original] = {"write": own.write_descriptor}
+    if worker.has_peers:
+        in_os |= dict.fromkeys(("rename", "replace"), own.unguarded.rename)
+        in_os["mkdir"] = own.undiverted.make_folder
+    _for_life.enter_context(intercepting(own.open_file, None, **in_os))
     # A replicated actor diverts its logs itself (serving/appends.py).
     if worker.has_peers and not worker.serves_calls:
         own.on_append = CommonLines(run_dir).watch

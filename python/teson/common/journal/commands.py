@@ -26,13 +26,7 @@ def announce_programs(is_wanted: Callable[[], bool] = lambda: True) -> None:
 
 def _events(words: list[str], folder: Any) -> Iterator[FileEvent]:
     """A shell's redirection is certain. Any other word may name a file to make or to remove."""
-    if words[1:2] == ["-c"] and words[0].endswith("sh"):
-        lexer = shlex.shlex(words[2], posix=True, punctuation_chars=True)
-        lexer.whitespace_split = True
-        words = list(lexer)
-    for before, word in zip(words, words[1:]):
-        name = os.path.expandvars(word.rpartition("=")[2])
-        path = os.path.realpath(os.path.join(os.fsdecode(folder or ""), os.path.expanduser(name)))
+    for before, path in paths_in(words, folder):
         if os.path.exists(path) and not os.path.isfile(path):
             continue
         if before.endswith(">>"):
@@ -40,3 +34,15 @@ def _events(words: list[str], folder: Any) -> Iterator[FileEvent]:
         else:
             change = Change.WRITE if before.endswith(">") else Change.UNKNOWN
             yield FileEvent(change, path, is_detail=True)
+
+
+def paths_in(words: list[str], folder: Any) -> Iterator[tuple[str, str]]:
+    """Yields the word before each argument, and the path that the argument would name."""
+    if words[1:2] == ["-c"] and words[0].endswith("sh"):
+        lexer = shlex.shlex(words[2], posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        words = list(lexer)
+    for before, word in zip(words, words[1:]):
+        name = os.path.expandvars(word.rpartition("=")[2])
+        path = os.path.join(os.fsdecode(folder or ""), os.path.expanduser(name))
+        yield before, os.path.realpath(path)

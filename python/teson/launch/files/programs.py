@@ -3,11 +3,17 @@
 The program does run, since it may only answer a question, or set this host up. The kernel denies
 its changes (landlock.py). A program that fails for that reason must not fail the script, so its
 status counts only if the same command has also failed where it ran freely.
+
+Without Landlock, a program that may change protected files is skipped, unless the script reads its
+output or does not wait for it. The run stops if any other program removes a protected file.
 """
 
 from __future__ import annotations
 
+import glob
 import hashlib
+import inspect
+import os
 import subprocess
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -16,11 +22,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from teson.common.file_events import muted
+from teson.common.journal import commands
 from teson.common.own_code import is_scripts_call
+from teson.launch import Refusal
 from teson.launch.compat import PYTHON, Original
-from teson.launch.runtime.call_site import script_location
+from teson.launch.runtime import process
+from teson.launch.runtime.call_site import caller, script_location
 from teson.launch.runtime.journals import rollback
-from teson.notices import NotChecked, Notice
+from teson.notices import NotChecked, Notice, accepts_changes
 
 from . import landlock
 
@@ -33,9 +42,15 @@ class Confinement(NamedTuple):
     is_repeat: bool = True  # whether another process runs the program freely
     is_active: Callable[[], bool] = lambda: True
     on_denial: Callable[[], None] = lambda: None
+    # Without Landlock: whether a program may change protected files if it names this path.
+    is_threatened_at: Callable[[str], bool] | None = None  # None stands for any program.
+    # Without Landlock: returns a function that finds the protected files that have gone since.
+    watch: Callable[[], Callable[[], list[Path]]] = lambda: list
 
 
 _confinements: list[Confinement] = []
+# Each listener is called before a program runs freely, and with True after it.
+listeners: list[Callable[[bool], None]] = []
 
 
 @contextmanager
@@ -52,6 +67,25 @@ def _active() -> list[Confinement]:
     return [each for each in _confinements if each.is_active()]
 
 
+def _tell(has_ended: bool) -> None:
+    for listener in listeners:
+        listener(has_ended)
+
+
+@muted()
+def _is_threatened(confinement: Confinement, call: dict[str, Any]) -> bool:
+    """`call` has the arguments of Popen."""
+    given = call["args"]
+    words = [given] if isinstance(given, (str, bytes, os.PathLike)) else given
+    words = ["sh", "-c"] * bool(call.get("shell")) + list(map(os.fsdecode, words))
+    if confinement.is_threatened_at:
+        with suppress(ValueError):  # The shell may take quotes that shlex does not.
+            patterns = (path for _, path in commands.paths_in(words, call.get("cwd")))
+            paths = (path for each in patterns for path in (each, *glob.glob(each)))
+            return any(map(confinement.is_threatened_at, paths))
+    return True
+
+
 class Programs:
     """Wraps `os.system` and `subprocess.Popen` for the life of the process."""
 
@@ -60,6 +94,7 @@ class Programs:
         self._warn = warn
         self._warned: set[str] = set()
         self._running = weakref.WeakKeyDictionary[Any, list[Confinement]]()
+        self._watches = weakref.WeakKeyDictionary[Any, list[Callable[[], list[Path]]]]()
         PYTHON.wrap("os:system")(self._system)
         PYTHON.wrap("subprocess:Popen.__init__")(self._start)
         PYTHON.wrap("subprocess:Popen.wait")(self._wait)
@@ -68,6 +103,7 @@ class Programs:
         if not is_scripts_call():
             return int(original(command))
         if not _active():
+            _tell(has_ended=False)
             status = int(original(command))
             self._note(command, has_failed=status != 0)
             return status
@@ -78,14 +114,26 @@ class Programs:
         if not is_scripts_call():
             original(child, *words, **options)
             return
-        confinements = _active()
+        confinements = self._running[child] = _active()
         if confinements and not landlock.version():
+            call = inspect.signature(original).bind(child, *words, **options).arguments
+            is_awaited = caller().f_globals is vars(subprocess)  # in `run` or `call`
+            is_optional = is_awaited and call.get("stdout") in (None, subprocess.DEVNULL)
+            if is_optional and any(_is_threatened(each, call) for each in confinements):
+                streams = "stdin", "stdout", "stderr", "text", "encoding"
+                # The stand-in fails, as a program does whose changes are denied.
+                original(child, ["false"], **{x: call[x] for x in streams if x in call})
+                child.args = call["args"]
+                return
+            with muted():
+                self._watches[child] = [each.watch() for each in confinements]
             self._warn_once(
                 "starts a program in code that Tesón runs again. This kernel has no Landlock, so "
-                "Tesón could not keep that program from changing files a second time"
+                "Tesón cannot keep that program from changing files a second time"
             )
-            confinements = []
-        self._running[child] = confinements
+            confinements = self._running[child] = []
+        if not confinements:
+            _tell(has_ended=False)
         self._start_confined(confinements, original, child, *words, **options)
 
     def _start_confined(
@@ -109,6 +157,11 @@ class Programs:
     def _wait(self, original: Original, child: Any, timeout: float | None = None) -> int:
         code = int(original(child, timeout))
         confinements = self._running.pop(child, None)
+        lost = [path for find in self._watches.pop(child, ()) for path in find()]
+        if lost and not accepts_changes():
+            problem = f"the program at {script_location()} has run again, and removed '{min(lost)}'"
+            remedy = "Start it in job.once(), and begin again with --start-anew"
+            process.worker().fail(Refusal(f"{problem}. {remedy}, or give --accept-changes"))
         if confinements == []:
             self._note(child.args, has_failed=code != 0)
         elif confinements and code > 0:
@@ -125,6 +178,7 @@ class Programs:
 
     @muted()
     def _note(self, command: object, has_failed: bool) -> None:
+        _tell(has_ended=True)
         if rollback.current:
             rollback.current.end_program()
         with suppress(OSError):  # The script must not fail for want of a note.

@@ -115,6 +115,7 @@ def sparing(rule: PathRule, is_guarded: bool, is_final: bool = False) -> Iterato
         _rules.append(rule)
         stack.callback(_rules.remove, rule)
         redirect_shared(is_spared)
+        mappings.divert(is_spared)
         in_os = {"open": open_descriptor, "mkdir": change, "truncate": change}
         stack.enter_context(intercepting(open_file, change, **in_os))
         yield

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from .repeats import sparing
 from .unshared import is_own_entry
 
 _REWRITTEN = "rewritten:"  # This prefix marks a rewritten file's path in the list.
+_REMOVED = "removed:"  # and this one a path that the script has removed or renamed
 _CHECKSUMS_MAX = 256  # A file that each stage rewrites is among the first files touched.
 _ADDITIONS = file_events.Change.AMEND, file_events.Change.UPDATE
 
@@ -40,7 +41,12 @@ class Results:
             self._protection.enter_context(private_copies.keeping(self._is_rewritten))
             self._protection.enter_context(sparing(self._has_results, is_guarded=False))
             # A program may still add files, since it may have to set a new host up.
-            confinement = programs.Confinement(self._beside_results, landlock.Access.ADD)
+            confinement = programs.Confinement(
+                self._beside_results,
+                landlock.Access.ADD,
+                is_threatened_at=self._has_results,
+                watch=self._watch,
+            )
             self._protection.enter_context(programs.confined(confinement))
         file_events.listen(self.note)
 
@@ -71,6 +77,10 @@ class Results:
             self._rewritten.add(event.path)
             self._add(_REWRITTEN + event.path)
 
+        gone = event.path if event.change == file_events.Change.REMOVE else event.source
+        if gone and self._is_live and not landlock.version():
+            self._add(_REMOVED + gone)
+
         is_new = event.path not in self._written
         is_idle = event.change == file_events.Change.MAKE_FOLDER and os.path.exists(event.path)
         if is_new and not is_idle:
@@ -91,10 +101,24 @@ class Results:
         entry = os.fsencode(f"\0{_REWRITTEN}{path}/\0")
         return self._list.exists() and entry in self._list.read_bytes()
 
+    def _listed(self, prefix: str = "") -> set[Path]:
+        entries = os.fsdecode(self._list.read_bytes() if self._list.exists() else b"").split("\0")
+        return {Path(each[len(prefix) :]) for each in entries if each.startswith(f"{prefix}/")}
+
+    def _watch(self) -> Callable[[], list[Path]]:
+        """Returns a function that finds the results which are gone, unless through the script."""
+        present = list(filter(os.path.lexists, self._listed()))
+
+        def lost() -> list[Path]:
+            gone = [each for each in present if not os.path.lexists(each)]
+            removed = self._listed(_REMOVED)
+            return [each for each in gone if removed.isdisjoint([each, *each.parents])]
+
+        return lost
+
     def _beside_results(self) -> Iterator[str]:
         """Yields the largest folders, and the files, that neither are nor hold results."""
-        entries = os.fsdecode(self._list.read_bytes() if self._list.exists() else b"").split("\0")
-        results = {Path(each) for each in entries if each.startswith("/")}
+        results = self._listed()
         ancestors = {folder for each in results for folder in each.parents}
         if not ancestors:
             yield "/"

@@ -31,7 +31,7 @@ def adapt() -> None:
             else:
                 keywords["mode"] = "c"
         array = original(cls, filename, *others, **keywords)
-        _follow(array)
+        _follow(array, is_real=not is_spared(array.filename))
         if "+" in array.mode and is_spared(array.filename):
             mappings.detached[id(array)] = array
             # With mode "w+" or a private copy, NumPy's `open` has already been diverted to another
@@ -41,9 +41,12 @@ def adapt() -> None:
         return array
 
 
-def _follow(array: Any) -> None:
-    if "+" in array.mode and array.filename and rollback.current and is_scripts_call():
-        rollback.current.follow_mapping(array)
+def _follow(array: Any, is_real: bool) -> None:
+    if "+" in array.mode and array.filename and writer.current and is_scripts_call():
+        path = os.path.realpath(array.filename)
+        if rollback.current and not writer.current.is_unshared(path):
+            mappings.follow(array, is_real)
+            rollback.current.note_mapping(path, is_new=array.mode == "w+")
 
 
 def _is_update(others: tuple[object, ...], keywords: dict[str, object]) -> bool:
@@ -67,5 +70,5 @@ def _map_on_follower(
         array = original(cls, filename, *others, **keywords)
     if "+" in array.mode:
         role.attach_later(array)
-        _follow(array)
+        _follow(array, is_real=False)
     return array

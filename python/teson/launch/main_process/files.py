@@ -59,7 +59,7 @@ def everywhere(runner: StepRunner) -> AbstractContextManager[None] | None:
     """Returns a context for a block in which all workers may call the job, if it needs one."""
     own = _writer_for(runner)
     if not own and writer.current and process.worker().has_peers:
-        return writer.current.undiverted.watching(confines_programs=False)
+        return writer.current.undiverted.watching()
     if not own or own.is_in_block:
         return None
     if turns.leads(runner):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import io
 import itertools
 import json
 import pathlib
@@ -14,6 +13,7 @@ from contextlib import contextmanager, suppress
 from typing import IO, TypeVar
 
 from teson.common.replacing import replacing
+from teson.launch import Refusal
 from teson.launch.runtime.journals import first_blocks
 from teson.launch.runtime.journals.recording import root_of
 from teson.notices import Notice
@@ -135,9 +135,10 @@ def _lock(result: pathlib.Path) -> IO[bytes] | None:
         try:
             is_locked = _try_lock(file)
         except OSError as error:
-            print(f"teson: every worker goes first, since '{path}' cannot be locked: {error}")
-            file.close()
-            return io.BytesIO()
+            raise Refusal(
+                f"the workers cannot lock '{path}': {error}. Put --run-dir on a file system with "
+                "POSIX locks, or mount Lustre with -o flock"
+            ) from error
         time.sleep(0 if is_locked else _POLL_SECONDS)
     file.close()
     return None

@@ -41,7 +41,11 @@ class Diversion:
 
     Each wrapper gets the original function first, and keeps the original's parameter names."""
 
-    def __init__(self, unshared: UnsharedPaths, earlier: Journal) -> None:
+    def __init__(
+        self, unshared: UnsharedPaths, earlier: Journal, on_folder: Callable[[str], None]
+    ) -> None:
+        """`on_folder` gets each folder that the block makes, where native code may write next."""
+        self._on_folder = on_folder
         self.overlay = Overlay(earlier)
         self.is_on = False
         self.timing = Timing.TOGETHER
@@ -222,6 +226,7 @@ class Diversion:
         elif not os.path.lexists(self.overlay.locate(shared)):
             os.mkdir(self.overlay.place_for(shared))
             self._await_folder(shared)
+            self._on_folder(shared)
 
     def _await_folder(self, folder: str) -> None:
         """Waits briefly for the real folder, into which unknown native code may write next.

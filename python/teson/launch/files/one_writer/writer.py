@@ -30,7 +30,7 @@ from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime import process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.runtime.journals import recording, rollback
+from teson.launch.runtime.journals import recording
 from teson.launch.runtime.journals.recording import new_aside, root_of
 from teson.launch.runtime.journals.unfinished import (
     UnfinishedWrites,
@@ -64,10 +64,10 @@ class Writer:
         # A follower that saw the main process's changes would skip work that seems done, or read
         # a file that is half written. This journal shows it the files from before the blocks.
         self._earlier = Journal(self._root / "stretch-0")
-        self._diversion = Diversion(self._unshared, self._earlier)
         self._unfinished = UnfinishedWrites(self._root)
         self.unguarded = UnguardedWrites(run_dir, self._unshared.host_of, is_sharded)
         self.undiverted = UndivertedWrites(run_dir, self._unshared, warn, workers)
+        self._diversion = Diversion(self._unshared, self._earlier, self.undiverted.add_folder)
         self.on_lost_write: Callable[[str], None] = lambda _: None
         self.on_append: Callable[[IO[Any]], None] = lambda _: None  # gets the script's logs
         self.is_in_block = False
@@ -112,7 +112,6 @@ class Writer:
                 stack.enter_context(self._diversion.installed(timing))
                 stack.enter_context(self.confining(lambda: self._diversion.is_active))
                 stack.callback(self._divert, False)
-                self._detach_arrays()
                 self._divert(True)
                 stack.enter_context(self.undiverted.watching())
             yield
@@ -147,6 +146,8 @@ class Writer:
     def _divert(self, is_on: bool) -> None:
         """Switches the diversion, also for the files that earlier blocks have left open."""
         self._diversion.is_on = is_on
+        if is_on:  # Until the next round, this worker reads back what it has written.
+            mappings.divert(lambda _: True)
         repeats.redirect_shared(lambda path: is_on or repeats.is_spared(path), self._open_log)
 
     def _open_log(self, path: str, flags: int) -> int:
@@ -163,9 +164,10 @@ class Writer:
         was_on = self._diversion.is_on
         if was_on:
             self._divert(False)
+        mappings.divert(repeats.is_spared)
         self.end_writes()
         self._is_in_round = True
-        with self.undiverted.ignoring():
+        with self.undiverted.in_round(rounds):
             yield
         self._is_in_round = False
         self.unguarded.end_round(rounds)
@@ -174,7 +176,6 @@ class Writer:
         self._earlier = Journal(self._root / f"stretch-{rounds}")
         self.drop()
         self._position = (rounds, 0)
-        self.undiverted.rounds = rounds
         self._has_written = False
         self._denied_program = ""
         if was_on and self.is_in_block and not self._leads:
@@ -244,6 +245,7 @@ class Writer:
     def drop(self) -> None:
         """Deletes the overlay. Files that are still open or mapped go on as the real files."""
         overlay = self._diversion.overlay
+        mappings.divert(repeats.is_spared)
         if overlay.is_empty and not self._arrays:
             overlay.earlier = self._earlier
             return
@@ -256,14 +258,6 @@ class Writer:
                     mappings.remap(array, mmap.MAP_SHARED)
             overlay.discard()
         self._diversion.overlay = Overlay(self._earlier)
-
-    @muted()
-    def _detach_arrays(self) -> None:
-        """Keeps the block from writing through the mappings from before it."""
-        for array in rollback.current.written_arrays() if rollback.current else ():
-            if id(array) not in self._arrays and id(array) not in mappings.detached:
-                mappings.remap(array, mmap.MAP_PRIVATE)
-                self.attach_later(array)
 
     def attach_later(self, array: Any) -> None:
         """Gives a `numpy.memmap` its real file when the overlay is dropped."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import weakref
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from teson.common.journal import open_files
 from teson.common.journal.databases import is_unchanged, stamp_of
 from teson.common.journal.journal import Journal, Kind, earliest, name_of, take_back
 from teson.common.replacing import write_json
+from teson.launch.files import mappings
 from teson.launch.runtime import notes, process
 from teson.notices import AsUnderTorchrun, Cost
 
@@ -43,8 +43,7 @@ class Rollback:
         self._given: set[str] = set()  # the paths in the command line of a running program
         self._restored: Path | None = None  # the note that one worker has restored the files
         self.is_recording = False
-        self._arrays = weakref.WeakValueDictionary[int, Any]()  # writable mappings, by id
-        self._mapped_at: dict[str, str] = {}  # the stamp of each one's file as it was mapped
+        self._mapped_at: dict[str, str] = {}  # the stamp of each mapped file at that time
 
     def go_live(self, rounds: int, step: int) -> None:
         """The script has reached the state of so many rounds. The first worker restores the files.
@@ -72,27 +71,18 @@ class Rollback:
             self._thin_out()
             self._keep_mapped()
 
-    def follow_mapping(self, array: Any) -> None:
-        """Takes a writable `numpy.memmap`, whose writes raise no event."""
-        self._arrays[id(array)] = array
-        path = os.path.realpath(array.filename)
-        self._mapped_at.setdefault(path, "" if array.mode == "w+" else stamp_of(path))
-
-    def written_arrays(self) -> list[Any]:
-        """Leaves out a file that has never changed, which may be a huge data set."""
-        paths = ((each, os.path.realpath(each.filename)) for each in self._arrays.values())
-        return [each for each, path in paths if stamp_of(path) != self._mapped_at[path]]
-
-    def _mapped(self) -> set[str]:
-        return {os.path.realpath(array.filename) for array in self._arrays.values()}
+    def note_mapping(self, path: str, is_new: bool) -> None:
+        """Takes the file of a writable `numpy.memmap`, whose writes raise no event."""
+        self._mapped_at.setdefault(path, "" if is_new else stamp_of(path))
 
     @muted()
     def _keep_mapped(self) -> None:
-        written = {os.path.realpath(each.filename) for each in self.written_arrays()}
-        for path in self._mapped() if self.is_recording else ():
+        """A file that has never changed gets no copy, since it may be a huge data set."""
+        for path in mappings.paths() if self.is_recording else ():
             with suppress(OSError):
                 self._stamp_file(path).unlink(missing_ok=True)
-                self._keep(FileEvent(Change.AMEND if path in written else Change.UNKNOWN, path))
+                is_written = stamp_of(path) != self._mapped_at.get(path)
+                self._keep(FileEvent(Change.AMEND if is_written else Change.UNKNOWN, path))
 
     def _keep(self, event: FileEvent) -> None:
         folder = self._root / self._latest.read_text().strip()
@@ -165,7 +155,7 @@ class Rollback:
 
     @muted()
     def _stamp(self, paths: set[str]) -> None:
-        paths -= self._mapped()  # They change unseen, so a stamp would suggest another writer.
+        paths -= mappings.paths()  # They change unseen, so a stamp would suggest another writer.
         while paths:
             path = paths.pop()
             with suppress(OSError):

@@ -367,3 +367,17 @@ for step in job.steps(range(1, 7)):
     assert "open across steps" in launch(case, "run", ["a.py"], status=2, env=with_h5py).text()
     with h5py.File(case.folder / "steps.h5") as file:
         assert file.attrs["step"] == 3
+
+
+@pytest.mark.soak
+def test_a_run_folder_without_locks_stops_the_run_before_a_guarded_block(case):
+    (case.folder / "a.py").write_text(f"""import errno, fcntl
+def lockf(*_):
+    raise OSError(errno.ENOLCK, "No locks available")
+fcntl.lockf = lockf
+{LOOP}
+if rank == 0:
+    os.mkdir("prepared")
+""")
+    text = launch(case, "run", ["a.py"], replicas=2, status=2).text()
+    assert "POSIX locks" in text and not (case.folder / "prepared").exists(), text

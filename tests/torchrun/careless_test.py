@@ -197,7 +197,7 @@ def torchruns_histories(case):
 
 
 def histories_in(folder):
-    names = (f"{kind}-{rank}.json" for kind in ("history", "curves") for rank in (0, 1))
+    names = (f"{kind}-{rank}.json" for kind in ("history", "curves", "epochs") for rank in (0, 1))
     return "\n".join((folder / name).read_text() for name in names)
 
 

@@ -48,6 +48,8 @@ def main():
         done, weights, state, saved = torch.load("last.pt")
         net.load_state_dict(weights)
         optimizer.load_state_dict(state)
+    own = Path(f"epochs-{dist.get_rank()}.json")
+    earlier, later = json.loads(own.read_text())[: done // 5] if done else [], []
     history, tracker, text, means = [], Tracker(), "means:", numpy.zeros(8)
     table, recent = pandas.DataFrame(columns=["epoch", "loss"]), collections.deque(maxlen=6)
     for epoch in range(done // 5, 8):
@@ -60,6 +62,8 @@ def main():
         text += f" {means[epoch]}"
         table.loc[len(table)] = epoch, losses[0]
         recent.append(epoch)
+        later.append(f"epoch {epoch}")
+        own.write_text(json.dumps(earlier + later))
         is_asked = teson.should_save()
         if dist.get_rank() == 0:
             torch.save([step, net.state_dict(), optimizer.state_dict(), saved], "last.pt")

@@ -35,7 +35,7 @@ from teson.torchrun.messages import Verdict
 from teson.torchrun.restart import census, generators
 from teson.torchrun.restart.best_scores import BestScores, Scores
 from teson.torchrun.restart.generators import States
-from teson.torchrun.restart.histories import Histories
+from teson.torchrun.restart.histories import Histories, Stored
 
 _RECENT_STEPS = 32  # A thread may begin to write a checkpoint so many steps after its export.
 _STORED_MAX = 8
@@ -77,7 +77,7 @@ class Continuation:
         self._has_called_model = False
         self._histories = Histories()
         self._unsent: dict[int, str] = {}  # by step: the histories, until that step is saved
-        self._due_histories: dict[str, str] = {}  # to be restored at the end of this step
+        self._due_histories: Stored = {}  # to be restored at the end of this step
         link.on_save = self._on_save
         link.on_due_save = self._read_histories
 

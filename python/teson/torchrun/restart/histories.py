@@ -26,6 +26,7 @@ from teson.torchrun.restart import variables
 # Over so many entries, with over so many values each, are a cache of samples and no history.
 _ROWS_MAX, _COLUMNS_MAX = 1024, 64
 _VALUES_MAX = _ROWS_MAX * _COLUMNS_MAX  # A larger array is an activation, or a copy of weights.
+Stored = dict[str, str | int]  # by path: an encoded history, or the length of another list
 
 
 class _Found(NamedTuple):
@@ -55,15 +56,19 @@ class _Table:
 class Histories:
     def __init__(self) -> None:
         self._first: dict[str, tuple[int, object]] = {}  # each container's size and identity
+        self._lengths: dict[str, int] = {}  # of all lists, at the latest `note`
 
     def note(self) -> list[_Found]:
         """Returns the containers that have grown, and remembers the new ones."""
         grown = []
+        self._lengths = {}
         for found in _containers():
             try:
                 size = _size_of(found.value)
             except RecursionError:  # A dict contains itself.
                 continue
+            if type(found.value) is list:
+                self._lengths[found.path] = size
             # A list that is made anew for each epoch may get the address of an earlier one.
             head = found.value[0] if isinstance(found.value, list) and size else None
             identity = id(found.value), id(head)
@@ -73,26 +78,36 @@ class Histories:
                 grown.append(found)
         return grown
 
-    def read(self, only_lasting: bool) -> dict[str, str]:
-        """Returns the encoded histories, without those that hold more than plain data.
+    def read(self, only_lasting: bool) -> Stored:
+        """Leaves out the histories that hold more than plain data.
 
         `only_lasting` also leaves out those that the script may begin anew, as for each epoch."""
-        encoded = {}
-        for found in self.note():
+        grown = self.note()
+        stored: Stored = dict(self._lengths)
+        for found in grown:
             with contextlib.suppress(TypeError, RuntimeError):
                 if not (only_lasting and _may_be_reset(found)):
                     data = codec.encode(_packed(found.value))
-                    encoded[found.path] = base64.b64encode(data).decode()
-        return encoded
+                    stored[found.path] = base64.b64encode(data).decode()
+        return stored
 
-    def restore(self, encoded: dict[str, str]) -> None:
-        """Fills each container that lacks entries. The script may have restored it by itself."""
-        for path, container, _, assign in _containers() if encoded else ():
-            if path in encoded:
-                saved = _unpacked(codec.decode(memoryview(base64.b64decode(encoded[path]))))
+    def restore(self, stored: Stored) -> None:
+        """Fills each container that lacks entries, unless the script has loaded those itself."""
+        every = list(_containers()) if stored else []
+        lists = ((x.value, stored.get(x.path, 0)) for x in every if type(x.value) is list)
+        loaded = [each for each, length in lists if type(length) is int and len(each) > length]
+        for path, container, _, assign in every:
+            if isinstance(text := stored.get(path), str):
+                saved = _unpacked(codec.decode(memoryview(base64.b64decode(text))))
                 if isinstance(container, type(saved)) and _size_of(container) < _size_of(saved):
-                    assign(_filled(container, saved))
+                    if not _begins_in(saved, loaded):
+                        assign(_filled(container, saved))
                 self._first[path] = 0, None
+
+
+def _begins_in(saved: object, lists: list[list[Any]]) -> bool:
+    """A script may read its earlier entries into another list, and write both lists."""
+    return type(saved) is list and any(repr(saved[0]) in map(repr, each) for each in lists)
 
 
 def _containers() -> Iterator[_Found]:

@@ -13,7 +13,8 @@ import sys
 import time
 from typing import IO, Any, NamedTuple
 
-WARM_STEPS, TIMED_STEPS, PROFILED_STEPS = 3, 5, 2
+# `teson launch` checks its first eight steps more thoroughly than later ones.
+WARM_STEPS, TIMED_STEPS, PROFILED_STEPS = 8, 5, 2
 # The keys of [model], with their names in transformers.
 SHAPE = {
     "hidden": "hidden_size",

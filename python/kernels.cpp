@@ -1,4 +1,4 @@
-// The GPU kernels that Python calls, from attention.py and cross_entropy.py in teson/common.
+// The GPU kernels that Python calls, from teson/common/kernels.
 // A function that returns text returns null, or an error that is valid until this thread's next
 // call.
 #include <cstdint>

@@ -11,7 +11,7 @@ namespace teson::cuda {
 /// The text of cross_entropy.cu.
 extern const std::string_view cross_entropy_source;
 
-/// Arrays on the device. cross_entropy.cu and python/teson/common/cross_entropy.py repeat this.
+/// Arrays on the device. cross_entropy.cu and python/teson/common/kernels repeat this struct.
 struct Logits {
   const std::uint16_t* values = nullptr;  ///< dense bf16 [rows, columns], aligned to 16 bytes
   const std::int64_t* targets = nullptr;  ///< a column or `ignored`; any other fails an assert

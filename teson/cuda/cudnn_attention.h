@@ -13,7 +13,7 @@
 namespace teson::cuda {
 
 /// Attention in bf16 or fp16 with as many keys as queries, and without a mask or dropout.
-/// python/teson/common/attention.py repeats the structs of this file.
+/// python/teson/common/kernels/attention.py repeats the structs of this file.
 struct AttentionShape {
   std::int64_t batch = 0, heads = 0, kv_heads = 0, length = 0, head_size = 0;
   auto operator<=>(const AttentionShape&) const = default;

@@ -27,7 +27,7 @@ from .files import appends, programs, read_only, repeats, results
 from .files.interception import intercepting
 from .files.one_writer import writer
 from .files.unshared import is_own_entry
-from .integrations.gpu_libraries import adapt_gpu_libraries
+from .integrations.gpu.libraries import adapt_gpu_libraries
 from .integrations.imports import adapt_libraries
 from .main_process import rank_variables
 from .main_process.common_lines import CommonLines

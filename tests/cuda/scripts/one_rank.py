@@ -39,7 +39,7 @@ def as_teson():
     from restarts import FileProcess
 
     from teson.launch import current
-    from teson.launch.integrations.gpu_libraries import adapt_gpu_libraries
+    from teson.launch.integrations.gpu.libraries import adapt_gpu_libraries
     from teson.launch.integrations.imports import adapt_libraries
     from teson.launch.runtime import process
     from teson.launch.step import gpu_memory, rounds, sharding

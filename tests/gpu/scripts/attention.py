@@ -6,7 +6,7 @@ import torch
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from teson.common.attention import use_cudnn_attention
+from teson.common.kernels.attention import use_cudnn_attention
 
 torch.use_deterministic_algorithms(True)
 torch.cuda.init()

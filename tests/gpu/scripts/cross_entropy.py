@@ -5,8 +5,8 @@ import sys
 import torch
 from torch.nn import functional
 
-from teson.common import cross_entropy
 from teson.common.devices import open_device
+from teson.common.kernels import cross_entropy
 
 assert cross_entropy.can_load(torch.device(sys.argv[1]))
 device = open_device(sys.argv[1])

@@ -24,8 +24,9 @@ from teson.common.file_events import muted
 from teson.launch import FilePath, Refusal
 from teson.launch.compat import Original
 from teson.launch.runtime.call_site import caller
+from teson.launch.runtime.journals import mappings
 
-from . import mappings, open_logs, private_copies
+from . import open_logs, private_copies
 from .interception import intercepting, paths_in
 from .private_copies import PathRule
 

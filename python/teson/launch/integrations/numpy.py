@@ -9,10 +9,10 @@ from typing import Any
 from teson.common.file_events import muted
 from teson.common.own_code import is_scripts_call
 from teson.launch.compat import NUMPY, Original
-from teson.launch.files import mappings, private_copies
+from teson.launch.files import private_copies
 from teson.launch.files.one_writer import writer
 from teson.launch.files.repeats import is_spared
-from teson.launch.runtime.journals import rollback
+from teson.launch.runtime.journals import mappings, rollback
 
 
 def adapt() -> None:

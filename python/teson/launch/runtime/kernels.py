@@ -27,6 +27,6 @@ def takes_newest() -> bool:
 @functools.cache
 def fuses_loss(device: torch.device) -> bool:
     """A run whose first worker cannot compile the kernels does without them."""
-    from teson.common import cross_entropy
+    from teson.common.kernels import cross_entropy
 
     return takes_newest() and notes.agree("fused loss", lambda: cross_entropy.can_load(device))

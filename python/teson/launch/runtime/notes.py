@@ -135,6 +135,8 @@ def _lock(result: pathlib.Path) -> IO[bytes] | None:
         try:
             is_locked = _try_lock(file)
         except OSError as error:
+            if not process.worker().has_peers:
+                return file
             raise Refusal(
                 f"the workers cannot lock '{path}': {error}. Put --run-dir on a file system with "
                 "POSIX locks, or mount Lustre with -o flock"

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from teson.common.attention import use_cudnn_attention
 from teson.common.devices import has_nondeterministic_attention, open_device, tensor_at
 from teson.common.encoding.arrays import MEMORY
+from teson.common.kernels.attention import use_cudnn_attention
 from teson.launch import Refusal
 from teson.launch.files import appends
 from teson.launch.files.one_writer import writer

@@ -30,7 +30,7 @@ from teson.launch import FilePath, Refusal
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime import process
 from teson.launch.runtime.call_site import script_location
-from teson.launch.runtime.journals import recording
+from teson.launch.runtime.journals import mappings, recording
 from teson.launch.runtime.journals.recording import new_aside, root_of
 from teson.launch.runtime.journals.unfinished import (
     UnfinishedWrites,
@@ -39,7 +39,7 @@ from teson.launch.runtime.journals.unfinished import (
 )
 from teson.notices import NotChecked, Notice, accepts_changes
 
-from .. import mappings, private_copies, programs, repeats
+from .. import private_copies, programs, repeats
 from ..unshared import UnsharedPaths
 from .diversion import Diversion, Timing
 from .overlay import OMITTED, Overlay, is_omitted, lineage

@@ -17,7 +17,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.nn import functional
 from transformers.loss import loss_utils
 
-from teson.common import cross_entropy
+from teson.common.kernels import cross_entropy
 from teson.launch.compat import CAUSAL_LOSS, Original
 from teson.launch.runtime import kernels
 

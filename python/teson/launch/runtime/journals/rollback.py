@@ -19,8 +19,8 @@ from teson.common.journal import open_files
 from teson.common.journal.databases import is_unchanged, stamp_of
 from teson.common.journal.journal import Journal, Kind, earliest, name_of, take_back
 from teson.common.replacing import write_json
-from teson.launch.files import mappings
 from teson.launch.runtime import notes, process
+from teson.launch.runtime.journals import mappings
 from teson.notices import AsUnderTorchrun, Cost
 
 from .recording import Selector, forbid_use, lost_in, new_aside, root_of

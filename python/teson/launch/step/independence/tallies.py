@@ -86,6 +86,8 @@ def _set_class(values: object, cls: type) -> None:
     """Python refuses to assign a list's `__class__`, although both classes have the same layout.
 
     Another object in the list's place would miss the reads through the script's other names."""
+    if cls not in WATCHED:  # The garbage collector counts an instance's reference to such a class.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(cls))
     offset = object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)
     ctypes.c_void_p.from_address(id(values) + offset).value = id(cls)
 

@@ -32,7 +32,7 @@ def adapt_gpu_libraries() -> None:
 
 def _adapt_models(modeling_utils: ModuleType) -> None:
     CAUSAL_LOSS.check()
-    from .transformers import attention, causal_loss
+    from ..transformers import attention, causal_loss
 
     causal_loss.adapt()
     if process.is_deterministic():

@@ -1,7 +1,7 @@
 """Keeps repeated code from writing to a file through `numpy.memmap`.
 
 The script holds on to such an array, so the array is remapped at the same address: the mapping is
-private while the file is spared (repeats.py) or diverted (one_writer/), and shared afterwards.
+private while the file is spared or diverted (see launch/files), and shared afterwards.
 """
 
 from __future__ import annotations

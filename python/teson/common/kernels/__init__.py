@@ -1,0 +1,1 @@
+"""Calls the GPU kernels of teson/cuda from PyTorch code."""

@@ -1,0 +1,1 @@
+"""Adapts the libraries that have GPU kernels of their own."""

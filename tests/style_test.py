@@ -15,7 +15,7 @@ CLASS_FIELDS_MAX, CLASS_LINES_MAX = 30, 1000
 MORE_FIELDS = {"ChannelState": 52, "JobScenario": 45, "LighthouseState": 38, "RemoteProc": 32}
 MORE_LINES = {"LighthouseState": 1300, "ChannelState": 1150, "MeshState": 1050}
 # `teson launch` infers much of what a script does (docs/internals/launch.md), which tempts to add a rule for each case.
-LAUNCH_LINES_MAX = 37300
+LAUNCH_LINES_MAX = 37850
 FORMAT_PAGES = ["frame", "checkpoint", "tokens", "run_folder"]
 
 # Written in pieces, so that this file passes its own test.

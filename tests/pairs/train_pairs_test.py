@@ -32,7 +32,6 @@ JOB = [
     *("checkpoint.every=2", "checkpoint.keep=10"),
 ]
 SHARDS, WIDE = "cluster.shards=2", {"doubles_workers": True}
-MUON = ("optimizer.method=muon", 'optimizer.groups=["*embed* method=adamw"]')
 FEATURES = {
     "zero1": Feature(None, (SHARDS, "cluster.share=update"), **WIDE),
     "zero2": Feature("ZeRO-2", (SHARDS, "cluster.share=gradients"), **WIDE),
@@ -46,7 +45,7 @@ FEATURES = {
     "batches": Feature("a loss or", (f"data.function={ZOO}:keywords",), changes="result"),
     "bf16": Feature(sets=("train.compute=bf16",), changes="result"),
     "gpu": Feature(sets=("train.device=cuda",), changes="result"),
-    "muon": Feature(sets=MUON, changes="result"),
+    "muon": Feature(sets=("optimizer.method=muon",), changes="result"),
     "audits": Feature(sets=("cluster.audit_cost=1",)),
     "validation": Feature(sets=("train.evaluate_batches=1",)),
     "profile": Feature(options=("--profile-steps=5",)),

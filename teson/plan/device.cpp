@@ -20,7 +20,8 @@ constexpr std::array known_devices = {
     Device{"a100", "NVIDIA A100", 19.5e12, 312e12, 2.04e12, 200e9, 300e9, 80e9, 0.75},
     Device{"h100", "H100", 67e12, 989e12, 3.35e12, 400e9, 450e9, 80e9},
     Device{"gh200", "GH200", 67e12, 989e12, 4e12, 400e9, 450e9, 96e9},
-    Device{"h200", "H200", 67e12, 989e12, 4.8e12, 400e9, 450e9, 141e9},
+    // The last number is fitted to the step of the 1B Llama in `make bench-gpu`.
+    Device{"h200", "H200", 67e12, 989e12, 4.8e12, 400e9, 450e9, 141e9, 0.63},
     Device{"b200", "NVIDIA B200", 75e12, 2250e12, 7.7e12, 400e9, 900e9, 180e9},
     Device{"b300", "NVIDIA B300", 75e12, 2250e12, 7.7e12, 800e9, 900e9, 270e9},
     Device{"gb200", "GB200", 80e12, 2500e12, 8e12, 400e9, 900e9, 186e9},

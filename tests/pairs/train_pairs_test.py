@@ -20,9 +20,11 @@ pytestmark = pytest.mark.forks("transformers")
 ROWS = table("built-in")
 ZOO = MODEL_FILES / "zoo.py"
 IN_PYTHON = [f"model.module={ZOO}:ungrouped_llama", f"model.python={PYTHON}"]
+IN_CPP = TESON.with_name("example_own_model")
 KINDS = {
     "built-in": ("built-in", ["model.tied_head=false", "model.kv_heads=4"]),
-    "cpp": ("C++ module", [f"model.module={TESON.with_name('example_own_model')}"]),
+    # On GPUs, a C++ module would run eagerly in some of the jobs, and so round differently.
+    "cpp": ("C++ module", [f"model.module={IN_CPP}", "train.engine=graph"]),
     "compiled": ("Python, compiled", [*IN_PYTHON, "train.route=compiler"]),
     "hooks": ("Python, hooks", [*IN_PYTHON, "train.route=hooks"]),
 }

@@ -5,6 +5,8 @@
 
 #include "teson/base/check.h"
 
+// cuDNN takes the values of every attribute as a void*, also those that are pointers.
+// NOLINTBEGIN(bugprone-multi-level-implicit-pointer-conversion)
 namespace teson::cuda {
 namespace {
 
@@ -178,3 +180,4 @@ void CudnnGraph::run(Stream stream, std::span<const void* const> arguments, void
 }
 
 }  // namespace teson::cuda
+// NOLINTEND(bugprone-multi-level-implicit-pointer-conversion)

@@ -19,7 +19,7 @@ endif()
 # rank.so serves scripts, and other models on CPUs, beside any torch. rank_torch.so has the engines that need libtorch too.
 file(GLOB sources CONFIGURE_DEPENDS engines/*.cpp)
 list(FILTER sources EXCLUDE REGEX "/make_engine\\.cpp$")
-add_library(teson_python_rank OBJECT rank.cpp debug.cpp digests.cpp kernels.cpp script.cpp ${sources})
+add_library(teson_python_rank OBJECT rank.cpp attention.cpp debug.cpp digests.cpp script.cpp ${sources})
 teson_unity(teson_python_rank)
 target_link_libraries(teson_python_rank PUBLIC teson_worker nlohmann_json::nlohmann_json teson::compile)
 set_target_properties(teson_python_rank PROPERTIES CXX_VISIBILITY_PRESET hidden)

@@ -21,15 +21,9 @@ TESON_KERNEL_FUNCTION To same_bits(From value) {
 
 /// To the nearest, ties to even. A NaN stays one.
 TESON_KERNEL_FUNCTION float round_to_bf16(float value) {
-#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
-  unsigned rounded;
-  asm("cvt.rn.bf16x2.f32 %0, %1, 0f00000000;" : "=r"(rounded) : "f"(value));
-  return same_bits<float>(rounded);
-#else
   const auto bits = same_bits<unsigned>(value);
   const unsigned rounded = (bits + 0x7FFFU + (bits >> 16U & 1U)) & 0xFFFF0000U;
   return same_bits<float>(value == value ? rounded : 0x7FC00000U);
-#endif
 }
 
 /// A bf16 number is stored as its bits. `narrow` expects one that is already rounded.

@@ -12,7 +12,6 @@
 #include <nlohmann/json.hpp>
 
 #include "apps/worker/captured_llama.h"
-#include "teson/cuda/cross_entropy.h"
 #include "teson/engine/exported/exported_engine.h"
 #include "teson/graph/calls.h"
 #include "teson/graph/capture.h"
@@ -145,10 +144,8 @@ Result<void> run(const std::vector<std::string>& words) {
   } else {
     TESON_TRY(graphs, built_in_graphs(/*with_large=*/!prints_nodes));
   }
-  if (!prints_nodes) {
+  if (!prints_nodes)
     TESON_TRY_VOID(print_compiled(words[0], "arrays", train::array_kernels_source));
-    TESON_TRY_VOID(print_compiled(words[0], "cross entropy", cuda::cross_entropy_source));
-  }
   for (const auto& [name, captured] : graphs) {
     for (const bool fused : {true, false}) {
       Graph graph = captured;

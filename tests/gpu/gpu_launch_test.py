@@ -1,6 +1,5 @@
 """`teson launch` on GPUs."""
 
-import hashlib
 import json
 import random
 import re
@@ -89,16 +88,6 @@ def test_padding_lora_and_checkpointing_keep_their_hash_through_a_kill(case):
     run = launch(case, "run", command, **KILLED)
     assert sha_of(run, 1) == sha_of_one_worker(case, *command)
     assert_follows_plain_python(case, run, command)
-
-
-@needs_real_gpu("cubin")
-def test_the_fused_loss_follows_plain_python_and_keeps_its_hash_through_a_kill(case):
-    command = [*TRAINER, "wide", "padded"]
-    run = launch(case, "run", command, **KILLED)
-    name = hashlib.blake2b(b"'fused loss'", digest_size=12).hexdigest()
-    assert (run.folder / f"notes/{name}.json").read_text() == "true"
-    assert sha_of(run, 1) == sha_of(launch(case, "shards", command, **SHARDED))
-    assert_follows_plain_python(case, run, command, tolerance=2e-3)
 
 
 def test_expandable_segments_keep_the_hash(case, monkeypatch):

@@ -45,8 +45,3 @@ def test_attention_agrees_with_float64_and_repeats_its_bits(case):
     kernels = dict(re.findall(r"LENGTH (\d+) (\w+)", text))
     assert kernels.pop("500") == "flash", text
     assert set(kernels.values()) == {"cudnn" if "CAPABILITY 9" in text else "flash"}, text
-
-
-@needs_real_gpu("cubin")
-def test_the_fused_cross_entropy_agrees_with_float64(case):
-    assert "AGREES" in plain(case, SCRIPTS / "cross_entropy.py", "cuda:0")

@@ -2,7 +2,6 @@
 
 #include <ATen/ops/embedding_dense_backward.h>
 #include <ATen/ops/mm.h>
-#include <ATen/ops/searchsorted.h>
 #include <torch/library.h>
 
 #include "teson/graph/internal/find_operator.h"
@@ -18,19 +17,11 @@ void write_bf16_product(const at::Tensor& left, const at::Tensor& right, at::Ten
   }
 }
 
-// Each distinct token gets a row of a compact table: its first place among the sorted tokens. That
-// keeps the order of libtorch's sums, and the host need not wait for the number of such rows.
-void add_rows(const at::Tensor& rows, const at::Tensor& tokens, std::int64_t padding, bool scales,
-              const at::Tensor& gradient) {
-  const at::Tensor flat = tokens.flatten().to(at::kLong).contiguous();
-  const std::int64_t count = flat.numel();
-  at::Tensor places = at::searchsorted(std::get<0>(flat.sort()), flat);
-  if (padding >= 0) places.masked_fill_(flat.eq(padding), count);
-  const at::Tensor sums =
-      at::embedding_dense_backward(rows.reshape({count, -1}), places, count + 1, count, scales)
-          .index_select(0, places);
-  // Equal tokens write equal rows.
-  gradient.index_copy_(0, flat, gradient.index_select(0, flat).add_(sums));
+void add_rows_in_slices(const at::Tensor& rows, const at::Tensor& tokens, std::int64_t padding,
+                        bool scales, const at::Tensor& gradient) {
+  const auto from = rows.chunk(table_slices, -1), to = gradient.chunk(table_slices, -1);
+  for (std::size_t i = 0; i < to.size(); ++i)
+    to[i].add_(at::embedding_dense_backward(from[i], tokens, gradient.size(0), padding, scales));
 }
 
 TORCH_LIBRARY_FRAGMENT(teson, library) {
@@ -39,7 +30,7 @@ TORCH_LIBRARY_FRAGMENT(teson, library) {
               torch::dispatch(key, &write_bf16_product));
   library.def(
       "add_rows_(Tensor rows, Tensor tokens, int padding, bool scales, Tensor(a!) gradient) -> ()",
-      torch::dispatch(key, &add_rows));
+      torch::dispatch(key, &add_rows_in_slices));
 }
 
 }  // namespace

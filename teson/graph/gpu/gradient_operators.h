@@ -1,5 +1,7 @@
 #pragma once
 
+#include <cstdint>
+
 #include <ATen/core/dispatch/Dispatcher.h>
 
 // Operators that write a parameter's gradient, which may be fp32 or bf16. The value is the same.
@@ -10,7 +12,8 @@ namespace teson::graph::gpu {
 c10::OperatorHandle write_product_operator();
 
 /// teson::add_rows_(rows, tokens, padding, scales, gradient) adds aten::embedding_dense_backward to
-/// a gradient. It touches only the rows of the tokens, and allocates two copies of those.
+/// a gradient. It allocates one of `table_slices` slices of the table's columns at a time.
 c10::OperatorHandle add_rows_operator();
+inline constexpr std::int64_t table_slices = 8;
 
 }  // namespace teson::graph::gpu

@@ -38,7 +38,7 @@ class GradientRewriter {
     }
   }
 
-  void add_rows_in_place(std::size_t place) {
+  void slice_table(std::size_t place) {
     Node& sum = graph_.nodes[place];
     Node* const table = term_of(sum, "aten::embedding_dense_backward");
     if (table == nullptr) return;
@@ -175,7 +175,7 @@ void write_gradients(Graph& graph, bool is_only_pass) {
   GradientRewriter rewriter(graph);
   for (const auto& [element, places] : gradient_writers(graph)) {
     for (const std::size_t place : places)
-      rewriter.add_rows_in_place(place);
+      rewriter.slice_table(place);
     if (is_only_pass) rewriter.round_product(places);
   }
   rewriter.finish();

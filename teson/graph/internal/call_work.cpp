@@ -88,10 +88,10 @@ std::int64_t gradient_workspace(const Graph& graph, const Node& node) {
   const bool adds_rows = node.op == gpu::add_rows_operator();
   if (!adds_rows && node.op != gpu::write_product_operator()) return 0;
   const Value& gradient = graph.at(node.adds_to.front());
-  const Value& first = graph.at(operands_of(node).front());
-  if (adds_rows)
-    return first.elements() * (element_bytes(first.dtype) + element_bytes(gradient.dtype));
-  return gradient.dtype == first.dtype ? 0 : gradient.elements() * element_bytes(first.dtype);
+  const at::ScalarType dtype = graph.at(operands_of(node).front()).dtype;
+  const auto bytes = gradient.elements() * element_bytes(dtype);
+  if (adds_rows) return bytes / gpu::table_slices;
+  return gradient.dtype == dtype ? 0 : bytes;
 }
 
 // The shape of an attention that a Hopper GPU leaves to cuDNN.

@@ -10,7 +10,6 @@
 
 #include <fmt/format.h>
 
-#include "teson/base/ceil_div.h"
 #include "teson/base/random.h"
 #include "teson/train/optim/adamw.h"
 
@@ -18,7 +17,7 @@ namespace teson::train {
 namespace {
 
 // These mirror array_kernels.cu.
-constexpr int block_threads = 256, updates_per_thread = 4, terms_max = 64;
+constexpr int block_threads = 256, terms_max = 64;
 struct KernelSum {
   float* own;
   const float* others;
@@ -80,10 +79,9 @@ Result<ArrayKernels> ArrayKernels::load(const cuda::Gpu& gpu) {
 
 void ArrayKernels::adamw(const AdamWStep& step, bool decays, std::span<float> weights,
                          const float* gradients, float* m, float* v) const {
-  const std::int64_t blocks = blocks_for(ceil_div(weights.size(), std::size_t{updates_per_thread}));
-  module_.call(gpu_.stream(), adamw_, blocks, block_threads, weights.data(), gradients, m, v,
-               weights.size(), step.gradient_scale, step.beta1, step.beta2, step.epsilon,
-               std::sqrt(step.bias_correction2),
+  module_.call(gpu_.stream(), adamw_, blocks_for(weights.size()), block_threads, weights.data(),
+               gradients, m, v, weights.size(), step.gradient_scale, step.beta1, step.beta2,
+               step.epsilon, std::sqrt(step.bias_correction2),
                1.0F - step.learning_rate * (decays ? step.weight_decay : 0.0F),
                step.learning_rate / step.bias_correction1);
 }

@@ -1,34 +1,21 @@
 // The kernels of ArrayKernels. They follow cuda/prelude.cu, and assume no alignment.
 
-constexpr int threads = 256, updates_per_thread = 4;
+constexpr int threads = 256;
 
-// Each line rounds as the loop of adamw_update does. A thread loads all its elements first, since
-// fewer loads in flight do not fill the memory's bandwidth.
+// Each line rounds as the loop of adamw_update does.
 extern "C" __global__ void __launch_bounds__(threads)
     adamw(float* __restrict__ weights, const float* __restrict__ gradients, float* __restrict__ m,
           float* __restrict__ v, long count, float scale, float beta1, float beta2, float epsilon,
           float root_correction, float keep, float step_size) {
-  const long begin = static_cast<long>(blockIdx.x) * threads * updates_per_thread + threadIdx.x;
-  struct {
-    float weight, gradient, first, second;
-  } old[updates_per_thread];
-#pragma unroll
-  for (int j = 0; j < updates_per_thread; ++j) {
-    const long i = begin + j * threads;
-    if (i < count) old[j] = {load(weights + i), load(gradients + i), load(m + i), load(v + i)};
-  }
-#pragma unroll
-  for (int j = 0; j < updates_per_thread; ++j) {
-    const long i = begin + j * threads;
-    if (i >= count) return;
-    const float gradient = old[j].gradient * scale;
-    const float first = old[j].first + (1.0F - beta1) * (gradient - old[j].first);
-    const float second = beta2 * old[j].second + (1.0F - beta2) * (gradient * gradient);
-    const float denominator = sqrtf(second) / root_correction + epsilon;
-    store(m + i, first);
-    store(v + i, second);
-    store(weights + i, old[j].weight * keep - step_size * (first / denominator));
-  }
+  const long i = static_cast<long>(blockIdx.x) * threads + threadIdx.x;
+  if (i >= count) return;
+  const float gradient = load(gradients + i) * scale, weight = load(weights + i);
+  const float first = load(m + i) + (1.0F - beta1) * (gradient - load(m + i));
+  const float second = beta2 * load(v + i) + (1.0F - beta2) * (gradient * gradient);
+  store(m + i, first);
+  store(v + i, second);
+  store(weights + i,
+        weight * keep - step_size * (first / (sqrtf(second) / root_correction + epsilon)));
 }
 
 struct Sum {

@@ -5,7 +5,6 @@ import transformers
 
 SHAPES = {
     "tiny": dict(hidden_size=128, num_hidden_layers=2, intermediate_size=256, vocab_size=512),
-    "wide": dict(hidden_size=128, num_hidden_layers=2, intermediate_size=256, vocab_size=70000),
     "1b": dict(hidden_size=2048, num_hidden_layers=16, intermediate_size=8192, vocab_size=4096),
 }
 
@@ -21,7 +20,7 @@ def llama(size="tiny", **options):
         eos_token_id=1,
     )
     transformers.set_seed(0)
-    with torch.device("cuda" if size == "1b" else "cpu"):
+    with torch.device("cpu" if size == "tiny" else "cuda"):
         return transformers.AutoModelForCausalLM.from_config(config, **options)
 
 

@@ -20,8 +20,7 @@ def row(index):
     return dict(input_ids=ids, attention_mask=mask.long(), labels=ids.masked_fill(~mask, -100))
 
 
-attention = "flex_attention" if "flex" in has else "sdpa"
-model = llama("wide" if "wide" in has else "tiny", attn_implementation=attention)
+model = llama(attn_implementation="flex_attention" if "flex" in has else "sdpa")
 model.config.use_cache = False
 if "lora" in has:
     import peft

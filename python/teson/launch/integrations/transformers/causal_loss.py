@@ -1,7 +1,6 @@
-"""Computes transformers' causal LM loss without fp32 copies of the logits.
+"""Computes transformers' causal LM loss in chunks, with less memory and the same bits.
 
-The original holds three of them: 6.3 GB for 4,096 tokens of Llama 3. Logits in bf16 get fused
-kernels. Otherwise the loss is computed in chunks, with the original's bits.
+The original holds three fp32 copies of all logits: 6.3 GB for 4,096 tokens of Llama 3.
 """
 
 from __future__ import annotations
@@ -17,9 +16,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.nn import functional
 from transformers.loss import loss_utils
 
-from teson.common.kernels import cross_entropy
 from teson.launch.compat import CAUSAL_LOSS, Original
-from teson.launch.runtime import kernels
 
 _CHUNK_ELEMENTS = 1 << 25
 # A chunk has a multiple of this many rows, so that every row keeps its memory alignment. The order
@@ -112,26 +109,18 @@ def _widened_losses(logits: Tensor, targets: Tensor, ignored: int) -> Tensor:
 
 
 class _TokenLosses(torch.autograd.Function):
-    """Computes each token's cross-entropy. Without the kernels, it upcasts a chunk at a time."""
+    """Computes each token's cross-entropy. Both passes upcast one chunk of rows at a time."""
 
     @staticmethod
     def forward(context: Any, logits: Tensor, targets: Tensor, ignored: int) -> Tensor:
         context.save_for_backward(logits, targets)
         context.ignored = ignored
-        context.statistics = None
-        if cross_entropy.takes(logits, targets) and kernels.fuses_loss(logits.device):
-            losses, context.statistics = cross_entropy.losses(logits, targets, ignored)
-            return losses
         parts = [_widened_losses(logits[rows], targets[rows], ignored) for rows in _chunks(logits)]
         return torch.cat(parts)
 
     @staticmethod
     def backward(context: Any, scales: Tensor) -> tuple[Tensor, None, None]:
         logits, targets = context.saved_tensors
-        # The kernel has no second derivative.
-        if context.statistics is not None and not torch.is_grad_enabled():
-            arguments = logits, targets, context.ignored, context.statistics, scales
-            return cross_entropy.gradients(*arguments), None, None
         gradient = torch.empty_like(logits)
         for rows in _chunks(logits):
             # The script's own hooks, which may offload activations, must not see the chunks.

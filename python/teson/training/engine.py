@@ -6,25 +6,25 @@ from functools import partial
 import torch
 from torch.utils._pytree import tree_map
 
-from teson.common.devices import open_device, tensor_at
-from teson.common.kernels.attention import use_cudnn_attention
-from teson.common.problems import InputError
-from teson.common.vector_math import choose_vector_kernels
-from teson.moe import routing
 from teson.training.hf import add_lora
 from teson.training.loss import count_value
+from teson.moe import routing
 from teson.training.models.batch_checks import RepeatedBatch
 from teson.training.models.batches import open_batches
+from teson.common.kernels.attention import use_cudnn_attention
+from teson.common.devices import open_device, tensor_at
+from teson.training.models.hooks.sharding import Sharding
 from teson.training.models.hooks.buckets import Buckets
 from teson.training.models.hooks.gradients import Gradients
 from teson.training.models.hooks.overlap import reporting_backward
 from teson.training.models.hooks.recompute import recompute_blocks
-from teson.training.models.hooks.sharding import Sharding
 from teson.training.models.hooks.weights import Weights
 from teson.training.models.lazy import initialize_lazy
 from teson.training.models.mutation import ConstantBuffer, ParameterWatch, buffers_of
 from teson.training.models.task import Task, build_for_training, build_module
 from teson.training.models.user_code import evaluating, load, seed_all
+from teson.common.problems import InputError
+from teson.common.vector_math import choose_vector_kernels
 
 CPU = torch.device("cpu")
 CUDNN_ATTENTION_VERSION = 5  # job::cudnn_attention_version
@@ -38,9 +38,7 @@ class Engine:
         torch.utils.deterministic.fill_uninitialized_memory = False
         self.settings, self.library = settings, library
         self.bf16 = settings["train.compute"] == "bf16"
-        self.module, initial = build_for_training(
-            settings, lambda: build_module(settings, add_lora)
-        )
+        self.module, initial = build_for_training(settings, lambda: build_module(settings, add_lora))
         self.task = Task(self.module, settings)
         initialize_lazy(self.task, settings)
         self.batches = open_batches(settings)
@@ -48,16 +46,10 @@ class Engine:
         self.buffers = list(buffers_of(self.module))
         averaged = routing.averaged_buffers(self.module, settings)
         self.averages = [buffer for buffer in self.buffers if buffer.name in averaged]
-        self.weights = Weights(
-            self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings
-        )
+        self.weights = Weights(self.module, {buffer.name: buffer.tensor for buffer in self.averages}, initial, settings)
         if (recompute := settings["train.recompute"]) not in (None, "selective"):
             count = None if recompute == "full" else recompute
-            recompute_blocks(
-                self.module,
-                (buffer.tensor for buffer in self.averages if averaged[buffer.name] is None),
-                count,
-            )
+            recompute_blocks(self.module, (buffer.tensor for buffer in self.averages if averaged[buffer.name] is None), count)
         self.sharding = None
 
     def layout(self):
@@ -65,19 +57,12 @@ class Engine:
 
     def place(self, place):
         self.device = open_device(place.device.decode())
-        if (
-            self.device.type == "cuda"
-            and (self.settings["train.version"] or 1) >= CUDNN_ATTENTION_VERSION
-        ):
+        if self.device.type == "cuda" and (self.settings["train.version"] or 1) >= CUDNN_ATTENTION_VERSION:
             use_cudnn_attention()
         self.weights.place(place, self.device)
-        self.constants = [
-            ConstantBuffer(buffer) for buffer in self.buffers if buffer not in self.averages
-        ]
+        self.constants = [ConstantBuffer(buffer) for buffer in self.buffers if buffer not in self.averages]
         self.gradients = Gradients(self.weights.trained + self.weights.averaged, self.device)
-        if self.settings["model.loss"] and isinstance(
-            loss := load(self.settings["model.loss"]), torch.nn.Module
-        ):
+        if self.settings["model.loss"] and isinstance(loss := load(self.settings["model.loss"]), torch.nn.Module):
             loss.to(self.device)
         return f"torch {torch.__version__}, {torch.backends.cpu.get_cpu_capability()}, {self.settings['train.threads']} threads"
 
@@ -88,18 +73,9 @@ class Engine:
 
     def batch_of(self, call):
         if not call.tokens:
-            return (
-                self.checked_batches.training(call.step, call.lane, call.microbatch)
-                if call.training
-                else self.batches.validation(call.step)
-            )
-        parts = [
-            torch.frombuffer(
-                (ctypes.c_int64 * (call.rows * call.width)).from_address(address), dtype=torch.int64
-            ).view(call.rows, call.width)
-            for address in (call.tokens, call.positions)
-            if address
-        ]
+            return self.checked_batches.training(call.step, call.lane, call.microbatch) if call.training else self.batches.validation(call.step)
+        parts = [torch.frombuffer((ctypes.c_int64 * (call.rows * call.width)).from_address(address), dtype=torch.int64).view(call.rows, call.width)
+                 for address in (call.tokens, call.positions) if address]
         # A copy: the module may keep it.
         return torch.stack(parts) if call.positions else parts[0].clone()
 
@@ -135,12 +111,8 @@ class Engine:
         else:
             if self.sharding is None:
                 buckets = Buckets(self.library, call, self.weights.entries, self.gradients)
-                self.sharding = Sharding(
-                    self.module, self.weights, self.gradients, buckets, self.settings
-                )
-            loss, count = (self.sharding.train if call.training else self.sharding.evaluate)(
-                call, lambda: self.one_pass(call)
-            )
+                self.sharding = Sharding(self.module, self.weights, self.gradients, buckets, self.settings)
+            loss, count = (self.sharding.train if call.training else self.sharding.evaluate)(call, lambda: self.one_pass(call))
         return loss, count
 
     def one_pass(self, call):
@@ -155,9 +127,7 @@ class Engine:
         if self.settings["data.function"]:
             call.samples = self.task.batch_size(batch)
         if self.device != CPU:
-            batch = tree_map(
-                lambda part: part.to(self.device) if hasattr(part, "to") else part, batch
-            )
+            batch = tree_map(lambda part: part.to(self.device) if hasattr(part, "to") else part, batch)
         with torch.no_grad():
             before = [entry.tensor.clone() for entry in self.weights.averaged]
             for buffer, value in zip(self.averages, before):
@@ -172,30 +142,18 @@ class Engine:
         # In the gradient stands by how much the pass has changed a running average.
         for buffer, entry, value in zip(self.averages, self.weights.averaged, before):
             is_bias = entry.balances is not None
-            entry.tensor.grad = (
-                routing.excess(tokens[entry.balances], value)
-                if is_bias
-                else (buffer.now().detach() - value).float()
-            )
+            entry.tensor.grad = routing.excess(tokens[entry.balances], value) if is_bias else (buffer.now().detach() - value).float()
         return loss, count
 
-    def report_routing(
-        self, routed: routing.Routing, call: "ctypes.Structure"
-    ) -> "dict[torch.nn.Module, torch.Tensor]":
+    def report_routing(self, routed: routing.Routing, call: "ctypes.Structure") -> "dict[torch.nn.Module, torch.Tensor]":
         """Returns the tokens of each layer's experts, if their biases follow them."""
         totals = routed.totals()
         tensor_at(call.routing, len(totals), torch.float32, CPU).copy_(totals)
-        return (
-            routing.counts_to_balance(totals, self.weights.layers)
-            if self.settings["train.router_bias_rate"]
-            else {}
-        )
+        return routing.counts_to_balance(totals, self.weights.layers) if self.settings["train.router_bias_rate"] else {}
 
     def forward(self, batch):
         # The cache would hold a copy of every weight until the forward pass ends.
-        with torch.autocast(
-            self.device.type, torch.bfloat16, enabled=self.bf16, cache_enabled=False
-        ):
+        with torch.autocast(self.device.type, torch.bfloat16, enabled=self.bf16, cache_enabled=False):
             total, count = self.task(batch)
         return total, count_value(count)
 
@@ -211,12 +169,7 @@ class Engine:
                 self.sharding.begin_backward(loss)
             if listener and count:
                 report = partial(self.library.teson_report_final, ctypes.c_void_p(listener))
-                reporting_backward(
-                    loss,
-                    self.weights.trained,
-                    self.gradients,
-                    lambda index: report(ctypes.c_size_t(index)),
-                )
+                reporting_backward(loss, self.weights.trained, self.gradients, lambda index: report(ctypes.c_size_t(index)))
             else:
                 loss.backward()
 

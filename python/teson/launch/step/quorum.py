@@ -86,7 +86,6 @@ class Quorum(Workers):
         self._library = process.library
         self._named = set()
         notes.release_waiting()
-        self.replayed_step = process.replayed_step
         self.device = self._open_device()
         config = process.settings
         self.replicas = config["cluster.replicas"]
@@ -96,6 +95,7 @@ class Quorum(Workers):
         self.lanes_max = config["batch.lanes"]
         self.expert_parallel = config["cluster.expert_parallel"]
         self.router_bias_rate = config["train.router_bias_rate"]
+        self.replayed_step = process.replayed_step
         self.sharding: ParameterSharding | None = None
         if self.shards > 1:
             group = ShardGroup(self._library, process.shard, self.shards, self._check_caller)

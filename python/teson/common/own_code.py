@@ -1,9 +1,11 @@
-"""Tells the script's own code from that of installed libraries."""
+"""Tells the script's own code from that of installed libraries, and reads its syntax."""
 
 from __future__ import annotations
 
+import ast
 import ctypes
 import functools
+import linecache
 import os
 import site
 import sys
@@ -12,6 +14,7 @@ import traceback
 from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 from teson.common.file_events import muted
 from teson.program import LIBRARY
@@ -47,6 +50,20 @@ def is_scripts_call() -> bool:
         if str(frame.f_globals.get("__name__")).partition(".")[0] not in _OPENERS:
             return is_user_file(frame.f_code.co_filename)
     return False
+
+
+@muted()  # The script has not read the file.
+def syntax_of(file: str) -> ast.Module:
+    """Returns the tree of a source file, which is empty if the source is not available."""
+    try:
+        return ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError):  # The file has been edited, or is no source.
+        return ast.parse("")
+
+
+def nodes_in(root: ast.AST, *kinds: type) -> list[Any]:
+    """Returns the nodes of these kinds in a tree, from the outside in."""
+    return [node for node in ast.walk(root) if isinstance(node, kinds)]
 
 
 @functools.cache

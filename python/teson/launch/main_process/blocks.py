@@ -18,9 +18,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
+from teson.common.own_code import nodes_in, syntax_of
 from teson.launch.runtime.analysis import tolerating_errors
 from teson.launch.runtime.call_site import location
-from teson.launch.step.loop_source import nodes_in, syntax_of, uses_of
+from teson.launch.step.loop_source import uses_of
 
 from .callees import UNKNOWN, Effect, effect_of
 

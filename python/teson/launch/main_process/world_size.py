@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from teson.launch.step.loop_source import nodes_in, syntax_of
+from teson.common.own_code import nodes_in, syntax_of
 
 # These are the names that torchrun, torch, accelerate and transformers give to the number.
 _SOURCES = (

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import ast
-import linecache
 import re
 from collections.abc import Iterator, Sequence
 from types import FrameType
 from typing import Any, NamedTuple
 
+from teson.common.own_code import nodes_in, syntax_of
 from teson.launch import Refusal
 
 _COUNTING = ("enumerate", "zip", "islice")
@@ -192,19 +192,6 @@ def _called(node: ast.AST) -> str | None:
     """Returns the name of the function or method that `node` calls, if it is a call."""
     function = node.func if isinstance(node, ast.Call) else None
     return getattr(function, "id", None) or getattr(function, "attr", None)
-
-
-def syntax_of(file: str) -> ast.Module:
-    """Returns the tree of a source file, which is empty if the source is not available."""
-    try:
-        return ast.parse("".join(linecache.getlines(file)))
-    except SyntaxError:  # The file has changed.
-        return ast.parse("")
-
-
-def nodes_in(root: ast.AST, *kinds: type) -> list[Any]:
-    """Returns the nodes of these kinds in a tree, from the outside in."""
-    return [node for node in ast.walk(root) if isinstance(node, kinds)]
 
 
 def uses_of(node: ast.AST) -> Iterator[tuple[str, bool]]:

@@ -14,7 +14,7 @@ import types
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from teson.common.own_code import write_back_locals
+from teson.common.own_code import syntax_of, write_back_locals
 from teson.torchrun.restart import variables
 
 Scores = dict[str, tuple[float | None, float]]  # each variable's first and present value
@@ -80,7 +80,7 @@ def _tracked_by(cls: type) -> frozenset[str] | None:
 @functools.cache
 def _tracked_in(file: str) -> frozenset[str]:
     """Returns the names of variables, attributes and keys that hold a running best."""
-    nodes = variables.nodes_of(file)
+    nodes = list(ast.walk(syntax_of(file)))
     tests = (x for x in nodes if isinstance(x, ast.Compare) and isinstance(x.ops[0], _ORDERINGS))
     compared = [_parts(test) for test in tests]
     targets = set()

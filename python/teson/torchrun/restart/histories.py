@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import Any, NamedTuple
 
 from teson.common.encoding import codec
-from teson.common.own_code import write_back_locals
+from teson.common.own_code import syntax_of, write_back_locals
 from teson.torchrun.restart import variables
 
 # Over so many entries, with over so many values each, are a cache of samples and no history.
@@ -174,7 +174,7 @@ def _may_be_reset(found: _Found) -> bool:
 @cache
 def _resets_in(file: str) -> tuple[set[int], set[str]]:
     """Returns the lines within loops, and the names that are cleared, or assigned repeatedly."""
-    nodes = variables.nodes_of(file)
+    nodes = list(ast.walk(syntax_of(file)))
     loops = (each for each in nodes if isinstance(each, ast.For | ast.While))
     lines = {line for each in loops for line in range(each.lineno, (each.end_lineno or 0) + 1)}
     counts = collections.Counter[str]()

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import ast
 import inspect
-import linecache
 import sys
 import traceback
 from collections.abc import Iterator
 from types import FrameType, SimpleNamespace
 from typing import Any
 
-from teson.common.file_events import muted
 from teson.common.own_code import is_user_file
 
 _COPIES_LOCALS = sys.version_info < (3, 13)  # in `f_locals`
@@ -34,11 +31,3 @@ def source_of(cls: type) -> str | None:
         return ""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return file if is_user_file(file) else None
-
-
-@muted()
-def nodes_of(file: str) -> list[ast.AST]:
-    try:
-        return list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    except (SyntaxError, ValueError):  # The file has been edited, or is no source.
-        return []

@@ -8,11 +8,9 @@ import functools
 from collections.abc import Hashable, Iterator
 from types import CodeType, FunctionType
 
-from teson.common.own_code import is_user_file
+from teson.common.own_code import is_user_file, nodes_in, syntax_of
 from teson.launch.state.census import Census, frames_of_threads
 from teson.launch.state.holders import Cursor, Holder
-
-from ..loop_source import nodes_in, syntax_of
 
 _CHANGING = {  # the methods that change a container, besides a tensor's, which end in "_"
     *"append appendleft extend extendleft insert add update setdefault subtract fill".split(),

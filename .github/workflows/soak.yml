@@ -17,10 +17,9 @@ jobs:
     uses: ./.github/workflows/make.yml
     with:
       arguments: soak PART=${{ matrix.part }}/4 SEED=${{ github.run_number }} ALL=${{ inputs.all && 1 || 0 }}
-  # torchft has no build for the newest Python.
+  # The manual's command that installs torchft needs an older Python.
   torchft:
     uses: ./.github/workflows/make.yml
     with:
-      arguments: soak SEED=${{ github.run_number }} ONLY=group|torchft
-      python: "3.11"
-      torch: 2.13.0
+      arguments: soak SEED=${{ github.run_number }} ONLY=^newest[.]torchft
+      python: "3.13"

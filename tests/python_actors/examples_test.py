@@ -6,18 +6,17 @@ import random
 import re
 import shutil
 import signal
-import subprocess
-import sys
 import time
 
 import pytest
+import with_torchft
 from actor_programs import PROGRAMS, finish, processes, script, start
 from harness import SOURCE, TINY, wait_until
 from kubernetes import Kubernetes
 from namespaces import Cluster, Machines
 from slurm import Slurm
 from sweeps import SEED
-from torchrunning import LIBRARIES, needs, write_titans_data
+from torchrunning import LIBRARIES, write_titans_data
 
 pytestmark = pytest.mark.soak
 
@@ -177,9 +176,8 @@ def test_a_spare_pod_replaces_a_lost_one(case):
 
 
 def test_torchtitan_loses_a_process_and_then_a_host_under_slurm(case):
-    needs("torchft")
+    variables = with_torchft.variables("torchtitan_0_2")
     write_titans_data(case)
-    variables = {name: str(value) for name, value in needs("torchtitan").items()}
     variables |= {"RUST_LOG": "error", "HF_HUB_OFFLINE": "1"}
     variables |= {"STEPS": "100000", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     words = [
@@ -225,7 +223,7 @@ def test_torchtitan_loses_a_process_and_then_a_host_under_slurm(case):
         survivors = pids(0)
         kill_one(case, "group1")
         train_together(1)
-        python = os.path.basename(sys.executable)
+        python = with_torchft.python().name
         (node,) = (each for each in slurm.nodes if pids(1) & set(slurm.processes(each, python)))
         slurm.kill_node(node)
         train_together(2)
@@ -260,16 +258,12 @@ def test_training_does_not_outlive_its_program(case):
 
 
 def test_torchft_groups_are_restarted_and_agree(case):
-    setup = subprocess.run(
-        [SOURCE / "bench/peers/setup", "torchft"], capture_output=True, text=True
-    )
-    if setup.returncode != 0:
-        pytest.skip(setup.stderr)
+    variables = with_torchft.variables("nightly")
     # torchft listens on all interfaces, so it gets a machine that has only loopback.
     with Machines("alone") as machine:
         prefix = [*machine.on_near(), "unshare", "-u", "sh", "-c", 'hostname localhost; "$0" "$@"']
         words = EXAMPLES / "supervised_torchft.py", "--steps=300", "--min-replicas=2"
-        run = start(case, *words, prefix=prefix, env={"TESON_PYTHON": setup.stdout.strip()})
+        run = start(case, *words, prefix=prefix, env=variables)
         kill_each(case, run, ["group0", "group1"], ["step 20:", "step 120:", "step 220:"])
         text = finish(case, run, seconds=300)
     lines = re.findall(r"step (\d+): loss (\S+), weights (\S+)", text)

@@ -10,11 +10,11 @@ import signal
 import subprocess
 import time
 
+import with_torchft
 from harness import SOURCE, TESON, Run, wait_until
-from interpreter import PYTHON
 from kubernetes import Kubernetes
 from slurm import Slurm
-from torchrunning import PROGRAMS, install, needs, pids_of_group
+from torchrunning import PROGRAMS, pids_of_group
 
 WAIT_SECONDS = 900
 
@@ -27,7 +27,7 @@ class OnSlurm(Slurm):
         return []
 
     def host_of(self, pid):
-        python = os.path.basename(PYTHON)
+        python = with_torchft.python().name
         return next(node for node in self.nodes if pid in self.processes(node, python))
 
     def controllers_host(self):
@@ -59,20 +59,20 @@ class OnKubernetes(Kubernetes):
 
 def group_program(case, *options):
     """Returns the script that a group runs, with its arguments."""
-    needs("torchft")
-    path = f"{install('torchtitan')['PYTHONPATH']}:{SOURCE}/examples/torchrun"
+    path = f"{PROGRAMS}:{SOURCE}/examples/torchrun"
     return [PROGRAMS / "titan_group.py", case.folder, path, *options]
 
 
 def submit(case, cluster, way, groups, ranks, spares, *program):
     """Starts the groups through `teson torchrun`, or through `teson run torchtitan_groups.py`."""
+    python = with_torchft.python()
     words = [f"--spares={spares}", *cluster.options()]
     if way == "torchrun":
         words += [f"--run-dir={case.folder}/run", "--set=cluster.heartbeat_ms=1000"]
-        words += [f"--set=model.python={PYTHON}", f"--replicas={groups}", "--nnodes=1"]
+        words += [f"--set=model.python={python}", f"--replicas={groups}", "--nnodes=1"]
         words += [f"--nproc-per-node={ranks}"]
     else:
-        words += [f"--nodes={groups}", "--heartbeat=5", with_torchft_on_path(case)]
+        words += [f"--nodes={groups}", "--heartbeat=5", copy_of_example(case)]
         words += [f"--groups={groups}", f"--gpus={ranks}", "--max-restarts=100", "--"]
     command = [
         *cluster.launcher(),
@@ -84,7 +84,7 @@ def submit(case, cluster, way, groups, ranks, spares, *program):
         *words,
         *program,
     ]
-    variables = os.environ | cluster.environment() | {"TESON_PYTHON": PYTHON}
+    variables = os.environ | cluster.environment() | {"TESON_PYTHON": str(python)}
     output = case.folder / "output.txt"
     with output.open("w") as out:
         process = subprocess.Popen(
@@ -94,12 +94,10 @@ def submit(case, cluster, way, groups, ranks, spares, *program):
     return case.runs[-1]
 
 
-def with_torchft_on_path(case):
-    """Returns a copy of the example that finds torchft, which the tests' Python does not have."""
+def copy_of_example(case):
     copy = case.folder / "code/torchtitan_groups.py"
     copy.parent.mkdir()
-    first_line = f"import sys; sys.path.append('{SOURCE}/build/frameworks')\n"
-    copy.write_text(first_line + (SOURCE / "examples/python" / copy.name).read_text())
+    copy.write_text((SOURCE / "examples/python" / copy.name).read_text())
     return copy
 
 

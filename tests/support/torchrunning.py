@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import with_torchft
 from harness import HANG_SECONDS, SOURCE, TESON, Run
 from interpreter import PYTHON
 from launching import ENVIRONMENT
@@ -97,8 +98,6 @@ def weights(text):
 
 def needs(library):
     """Returns the variables with which it is found."""
-    if library == "torchft" and sys.version_info >= (3, 14):
-        pytest.skip("torchft has no build for this Python; see tests/README.md")
     if not (BUILD / "frameworks" / library).exists():
         pytest.skip(f"{library} is not installed (tools/setup --soak-tools)")
     return {"PYTHONPATH": BUILD / "frameworks", "DS_ACCELERATOR": "cpu", "HF_HOME": "hf"}
@@ -106,6 +105,8 @@ def needs(library):
 
 def install(name):
     """Returns the variables with which the program's own libraries go before the tests'."""
+    if name == "torchtitan":  # Its data loader has no build for the tests' Python.
+        return with_torchft.variables() | {"KILL": 1}
     frameworks = needs("lightning")["PYTHONPATH"]
     wanted = PROGRAMS / f"{name}.txt"
     folder = BUILD / "programs" / name
@@ -119,7 +120,7 @@ def install(name):
         if done.returncode:
             pytest.skip(f"{name} cannot be installed: {done.stderr[-300:]}")
         shutil.copy(wanted, installed)
-    shared = f":{frameworks}" if name in ("litgpt", "torchtitan") else ""
+    shared = f":{frameworks}" if name == "litgpt" else ""
     return {
         "PYTHONPATH": f"{PROGRAMS}:{folder}{shared}",
         "PYTHONDONTWRITEBYTECODE": "",  # pip has compiled nothing.

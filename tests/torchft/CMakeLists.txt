@@ -1,4 +1,4 @@
-# Unmodified torchft clients against our lighthouse. Exit 77: the wheels cannot be had here.
+# Unmodified torchft clients against our lighthouse. Exit 77: there is no Python with torchft.
 if(NOT TARGET teson_torchft)
   return()
 endif()
@@ -9,13 +9,5 @@ else()
   target_link_libraries(torchft_test_server PRIVATE teson_torchft teson::compile)
   set(lighthouse $<TARGET_FILE:torchft_test_server>)
 endif()
-# The set-up's virtual environment has a torch already.
-set(python ${PROJECT_SOURCE_DIR}/build/venv/bin/python)
-if(NOT EXISTS ${python})
-  set(python ${Python3_EXECUTABLE})
-endif()
-foreach(name torchft_clients torchft_own_tests)
-  add_test(NAME ${name} COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run.sh ${lighthouse} ${CMAKE_BINARY_DIR}/torchft-clients ${python})
-  set_tests_properties(${name} PROPERTIES LABELS "foreign;torchft" TIMEOUT 1500 SKIP_RETURN_CODE 77 RUN_SERIAL ON)
-endforeach()
-set_tests_properties(torchft_own_tests PROPERTIES LABELS "foreign;soak" ENVIRONMENT TORCHFT_OWN_TESTS=1)
+add_test(NAME torchft_clients COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/run.sh ${lighthouse} ${CMAKE_BINARY_DIR}/torchft-clients)
+set_tests_properties(torchft_clients PROPERTIES LABELS "foreign;soak" ENVIRONMENT TORCHFT_OWN_TESTS=1 TIMEOUT 1500 SKIP_RETURN_CODE 77 RUN_SERIAL ON)

@@ -6,6 +6,7 @@ import signal
 import subprocess
 
 import pytest
+import with_torchft
 from harness import SOURCE, wait_until
 from namespaces import Cluster
 from torchrunning import (
@@ -18,8 +19,6 @@ from torchrunning import (
     command,
     expect,
     free_port,
-    install,
-    needs,
     pids_of_group,
     start,
     weights,
@@ -33,10 +32,8 @@ HABITS = ["--replicas=2", "--set=cluster.min_replicas=2", SCRIPTS / "titan_habit
 EXAMPLE = SOURCE / "examples/torchrun/torchft_train.py"
 
 
-@pytest.fixture
-def torchft(monkeypatch):
-    for name, value in needs("torchft").items():
-        monkeypatch.setenv(name, str(value))
+def start_groups(case, *words, overlay="", **more):
+    return start(case, *words, **with_torchft.variables(overlay), **more)
 
 
 def trains_with(run, replicas):
@@ -73,14 +70,13 @@ def assert_losses_are_the_scripts(case, run):
         assert pytest.approx(line["loss"]) in of_groups, line
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_only_the_failed_group_restarts_and_starting_over_is_stopped(case):
 
     def pid(group):
         return int((case.folder / f"pid{group}").read_text())
 
-    run = start(case, "--replicas=2", *GROUPS)
+    run = start_groups(case, "--replicas=2", *GROUPS)
     trains_with(run, 2)
     survivor = pid(0)
     os.kill(pid(1), signal.SIGKILL)
@@ -90,18 +86,17 @@ def test_only_the_failed_group_restarts_and_starting_over_is_stopped(case):
     for each in (pid(0), pid(1)):
         os.kill(each, signal.SIGKILL)
     expect(run, 1, "the script started over")
-    run = start(case, "--replicas=2", "--resume=resume", *GROUPS)
+    run = start_groups(case, "--replicas=2", "--resume=resume", *GROUPS)
     last = trains_with(run, 2) + 20
     (case.folder / f"last{last}").touch()
     first, second = weights(expect(run, 0, "weights and optimizer state match").text())
     assert first == second and run.summary()["steps"] == last, run.text()
-    expect(start(case, "--replicas=2", DDP, "out", name="ddp"), 2, "uses torchft")
+    expect(start_groups(case, "--replicas=2", DDP, "out", name="ddp"), 2, "uses torchft")
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_a_group_survives_another_that_dies_in_mid_step(case):
-    run = start(case, "--replicas=2", *GROUPS)
+    run = start_groups(case, "--replicas=2", *GROUPS)
     trains_with(run, 2)
     (case.folder / "die1").touch()
     rejoined(run, 1)
@@ -115,11 +110,10 @@ def test_a_group_survives_another_that_dies_in_mid_step(case):
     assert_losses_are_the_scripts(case, run)
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_an_error_that_aborts_every_step_is_named(case):
     (case.folder / "broken").touch()
-    run = start(case, "--replicas=2", *GROUPS)
+    run = start_groups(case, "--replicas=2", *GROUPS)
     run.wait_text("torchft has aborted 5 steps in a row")
     (case.folder / "broken").unlink()
     (case.folder / f"last{trains_with(run, 2) + 20}").touch()
@@ -127,7 +121,6 @@ def test_an_error_that_aborts_every_step_is_named(case):
     assert_losses_are_the_scripts(case, run)
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 @pytest.mark.parametrize(("remainder", "status"), [(0, 0), (3, 1)])
 def test_a_late_group_does_not_end_the_export_of_another(case, remainder, status):
@@ -137,7 +130,7 @@ def test_a_late_group_does_not_end_the_export_of_another(case, remainder, status
         f"import runpy, sys, torchft\nsys.path.append('{SCRIPTS}')\n"
         f"runpy.run_path('{DDP}', run_name='__main__')"
     )
-    run = start(case, "--replicas=2", *GROUPS)
+    run = start_groups(case, "--replicas=2", *GROUPS)
     last = trains_with(run, 2) // 5 * 5 + 25 + remainder
     (case.folder / f"last{last}").touch()
     wait_until(lambda: len(list(case.folder.glob("done*"))) == 2, 300, run.text)
@@ -146,49 +139,45 @@ def test_a_late_group_does_not_end_the_export_of_another(case, remainder, status
     (case.folder / "exporting").unlink()
     assert expect(run, status, "only 1 of 2 groups").summary()["steps"] == last
     assert ("none has saved the last step" in run.text()) == bool(status)
-    unused = start(case, "--replicas=2", "imports.py", "out", name="ddp")
+    unused = start_groups(case, "--replicas=2", "imports.py", "out", name="ddp")
     expect(unused, 2, "uses torchft")
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_a_resume_without_the_managers_step_is_located_by_the_weights(case):
-    run = expect(start(case, *HABITS, "resume"), 0, f"resumed from step 20 ({MATCHES}")
+    run = expect(start_groups(case, *HABITS, "resume"), 0, f"resumed from step 20 ({MATCHES}")
     assert run.summary()["steps"] == 40 and "differ" not in run.text(), run.text()
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_groups_that_load_no_weights_are_stopped(case):
-    expect(start(case, *HABITS, "forgets"), 1, "wrong resume: the script started over")
+    expect(start_groups(case, *HABITS, "forgets"), 1, "wrong resume: the script started over")
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_groups_that_train_apart_do_not_complete(case):
     # The first update makes the weights differ, and step 2 begins with them.
     first = "at step 2, the weights of groups 0 and 1 differ on rank 0. Training goes on"
-    run = expect(start(case, *HABITS, "apart"), 1, first, "the groups have trained apart")
+    run = expect(start_groups(case, *HABITS, "apart"), 1, first, "the groups have trained apart")
     assert run.summary()["status"] == "failed" and run.summary()["steps"] == 40
-    expect(start(case, *HABITS, "apart"), 1, "the groups have trained apart")
+    expect(start_groups(case, *HABITS, "apart"), 1, "the groups have trained apart")
     (case.folder / "state.pt").unlink()
-    meant = expect(start(case, "--audit-groups=off", *HABITS, "apart", name="meant"), 0)
+    meant = expect(start_groups(case, "--audit-groups=off", *HABITS, "apart", name="meant"), 0)
     assert "differ" not in meant.text()
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 @pytest.mark.parametrize("words", [["ddp"], ["local_sgd"], ["diloco"], ["diloco", "--fragments=2"]])
 def test_the_example_loses_one_group_and_is_repeated_without_a_false_alarm(case, words):
     job = ["--replicas=2", EXAMPLE, "--commits=1000000", "--algorithm", *words]
-    run = start(case, *job)
+    run = start_groups(case, *job)
     trains_with(run, 2)
     for pid in pids_of_group(case.folder, 1):
         os.kill(pid, signal.SIGKILL)
     run.wait_step(rejoined(run, 1) + 25)
     run.process.terminate()
     expect(run, 1, "compares the groups' weights")
-    again = start(case, *job)
+    again = start_groups(case, *job)
     wait_until(lambda: events(again, "resumed") or again.process.poll(), 300, again.text)
     trains_with(again, 2)
     again.process.terminate()
@@ -197,7 +186,6 @@ def test_the_example_loses_one_group_and_is_repeated_without_a_false_alarm(case,
     assert "differ" not in run.text() + again.text()
 
 
-@pytest.mark.usefixtures("torchft")
 def test_the_example_rejoins_from_a_checkpoint_of_the_present_step(case):
     """torchft does not heal this group, so the checkpoint must have all of DiLoCo's state."""
     strike = """
@@ -216,7 +204,7 @@ def test_the_example_rejoins_from_a_checkpoint_of_the_present_step(case):
     text = text.replace("torch.seed()", mark + "torch.seed()")
     (case.folder / "train.py").write_text(text)
     words = ["train.py", "--commits=60", "--algorithm=diloco", "--fragments=2"]
-    run = expect(start(case, "--replicas=2", *words), 0)
+    run = expect(start_groups(case, "--replicas=2", *words), 0)
     assert [event["replica"] for event in events(run, "failure")] == [1]
     assert "differ" not in run.text()
 
@@ -241,9 +229,9 @@ def test_groups_leave_bad_hosts_and_a_missing_one_is_not_awaited(case):
 
 def on_cluster(case, cluster, *words, **variables):
     options = ["--replicas=2", "--nnodes=1", "--hosts", ",".join(cluster.hosts)]
-    variables |= needs("torchft") | {"TESON_SSH": cluster.ssh, "GLOO_SOCKET_IFNAME": "line"}
+    variables |= {"TESON_SSH": cluster.ssh, "GLOO_SOCKET_IFNAME": "line"}
     variables["RES_OPTIONS"] = "attempts:0"  # These hosts have no name server.
-    return start(case, *options, *words, prefix=cluster.on_near(), **variables)
+    return start_groups(case, *options, *words, prefix=cluster.on_near(), **variables)
 
 
 def test_torchtitan_loses_a_host_and_its_other_group_trains_on(case):
@@ -258,7 +246,8 @@ def test_torchtitan_loses_a_host_and_its_other_group_trains_on(case):
     ]
     script += ["--fault_tolerance.group_size=2", "--fault_tolerance.replica_id=${replica_id}"]
     with Cluster(3, case.folder) as cluster:
-        run = on_cluster(case, cluster, *TWO, *script, STEPS=10000, HOLD="hold")
+        more = {"overlay": "torchtitan_0_2", "STEPS": 10000, "HOLD": "hold"}
+        run = on_cluster(case, cluster, *TWO, *script, **more)
         trains_with(run, 2)
         hosts = {event["cause"]: event["host"] for event in events(run, "placed")}
         cluster.cut(hosts["replicas 0"])
@@ -305,24 +294,20 @@ def test_an_elastic_job_grows_and_shrinks(case):
 @pytest.mark.parametrize("release", ["0.2", "nightly"])
 def test_groups_connect_although_their_hostname_does_not_resolve(case, release):
     """That is so for a pod's name. The nightly also publishes its process groups' stores."""
-    variables = needs("torchft")
-    if release == "nightly":
-        folder = install("torchft_nightly")["PYTHONPATH"]
-        variables["PYTHONPATH"] = f"{folder}:{variables['PYTHONPATH']}"
+    overlay = "nightly" if release == "nightly" else ""
     pod = ["unshare", "-run", "sh", "-c", 'hostname pod-0 && ip link set lo up && exec "$@"', "sh"]
     if subprocess.run([*pod, "true"], check=False).returncode:
         pytest.skip("user namespaces are not allowed here")
     words = ["--replicas=2", "--set=cluster.min_replicas=2", EXAMPLE, "--commits=10"]
-    run = start(case, *words, prefix=pod, RES_OPTIONS="attempts:0", **variables)
+    run = start_groups(case, *words, overlay=overlay, prefix=pod, RES_OPTIONS="attempts:0")
     assert expect(run, 0).summary()["steps"] >= 10
 
 
-@pytest.mark.usefixtures("torchft")
 @pytest.mark.forks("torch")
 def test_fragments_that_share_an_outer_optimizer_draw_no_false_alarm(case):
     text = EXAMPLE.read_text().replace("fragments, adamw, outer,", "fragments, adamw, shared,")
     shared = "shared = torch.optim.SGD(net.parameters(), 0.7)\n"
     (case.folder / "shared.py").write_text(text.replace("\nouter = ", f"\n{shared}outer = "))
     words = ["shared.py", "--commits=60", "--algorithm=diloco", "--fragments=2"]
-    run = expect(start(case, "--replicas=2", *words), 0, "compares the groups' weights")
+    run = expect(start_groups(case, "--replicas=2", *words), 0, "compares the groups' weights")
     assert "differ" not in run.text()

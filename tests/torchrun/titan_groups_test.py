@@ -1,7 +1,7 @@
 """torchtitan 0.5 trains as torchft groups through failures of processes and hosts.
 
-TESON_TEST_FAILURES sets the number of failures. With TESON_TEST_TIMELINE=FOLDER, each run leaves a
-file there, which tools/site/groups_figure.py draws.
+TESON_TEST_GROUP_FAILURES sets the number of failures. With TESON_TEST_TIMELINE=FOLDER, each run
+leaves a file there, which tools/site/groups_figure.py draws.
 """
 
 import json
@@ -12,13 +12,12 @@ import time
 from pathlib import Path
 
 import pytest
+import with_torchft
 from sweeps import SEED, sample
 from titan_groups import Groups, OnKubernetes, OnSlurm, group_program, submit
-from torchrunning import MATCHES, expect, start
+from torchrunning import MATCHES, TWO, expect, start
 
-pytestmark = pytest.mark.soak
-
-FAILURES = int(os.environ.get("TESON_TEST_FAILURES", 20))
+FAILURES = int(os.environ.get("TESON_TEST_GROUP_FAILURES", 20))
 LOST_HOSTS = 2 if FAILURES > 4 else 1
 CLUSTERS = {"slurm": OnSlurm, "kubernetes": OnKubernetes}
 SHAPES = {"4x1": (4, 1), "2x2": (2, 2)}
@@ -76,6 +75,23 @@ def kill_all_and_resume(groups):
     return step
 
 
+@pytest.mark.slow
+def test_a_killed_group_is_healed_while_the_other_trains_on(case):
+    program = group_program(case, "--pause=1")
+    run = start(case, "--replicas=2", *TWO, *program, **with_torchft.variables())
+    groups = Groups(case, run, count=2, ranks=2)
+    groups.wait_until_all_train([1, 1])
+    os.kill(groups.pids(1)[-1], signal.SIGKILL)
+    groups.wait_until_all_train([1, 2])
+    last = groups.end()
+    assert groups.starts() == [1, 2]
+    assert_groups_agree(groups.records("step"))
+    assert [groups.records("step", group)[-1]["step"] for group in (0, 1)] == [last, last]
+    assert [failure["replica"] for failure in run.summary()["failures"]] == [1], run.text()
+    assert "compares the groups' weights" in run.text() and "differ" not in run.text()
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("where, way, shape", sample(JOBS, 2))
 def test_no_healthy_group_restarts_and_all_resume(case, where, way, shape):
     count, ranks = SHAPES[shape]
@@ -104,9 +120,11 @@ def test_no_healthy_group_restarts_and_all_resume(case, where, way, shape):
             assert alarm not in run.text()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("method", ["local_sgd", "diloco"])
 def test_semi_synchronous_groups_draw_no_false_alarm(case, method):
-    run = start(case, "--replicas=2", *group_program(case, "--pause=0.5", f"--semi-sync={method}"))
+    program = group_program(case, "--pause=0.5", f"--semi-sync={method}")
+    run = start(case, "--replicas=2", *program, **with_torchft.variables())
     groups = Groups(case, run, count=2, ranks=1)
     groups.wait_until_all_train([1, 1], steps=3)
     groups.kill_all()

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 parser = argparse.ArgumentParser()
 parser.add_argument("folder")
-parser.add_argument("path", help="the folders of torchtitan and of the recipe, as in PYTHONPATH")
+parser.add_argument("path", help="the folders of titan_on_cpus and of the recipe, as in PYTHONPATH")
 parser.add_argument("--pause", type=float, default=0, help="leaves the CPUs to groups that start")
 parser.add_argument("--semi-sync")
 options = parser.parse_args()

@@ -1,6 +1,5 @@
 """Lets torchtitan 0.5 train a tiny Llama on CPUs. Import this module before torchtitan."""
 
-import contextlib
 import importlib
 import sys
 from unittest.mock import MagicMock
@@ -9,7 +8,6 @@ import made_up
 import shims
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
-from torch.distributed import distributed_c10d, fsdp, pipelining
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives as collectives
 from torch.nn.attention import SDPBackend, sdpa_kernel, varlen
 
@@ -31,22 +29,6 @@ def causal_attention(query, key, value, *_, **__):
     return mixed.transpose(0, 1)
 
 
-def pose_as_newer_torch():
-    """torchtitan 0.5 is written for a later torch, but this job needs none of its new features."""
-    shard = fsdp.fully_shard
-
-    def shard_plain_tensors(module, *, mesh, dp_mesh_dims=None, **rest):
-        return shard(module, mesh=mesh["dp_shard"], **rest)
-
-    fsdp.fully_shard = shard_plain_tensors
-    policy = fsdp.MixedPrecisionPolicy
-    fsdp.MixedPrecisionPolicy = lambda param_dtype_override_fn=None, **rest: policy(**rest)
-    pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = object
-    torch.distributed.set_timeout = distributed_c10d._set_pg_timeout
-    torch.optim.preserve_state_dtype_on_load = contextlib.nullcontext
-    torch._C._set_storage_data_ptr_access_error_msg = shims.do_nothing
-
-
 def tiny():
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.data.text_datasets import DATASETS
@@ -55,7 +37,6 @@ def tiny():
     DATASETS["c4_test"].source.load_dataset_kwargs["data_files"] = "data/train.json"
     config = llama3_debugmodel(seq_len=16)
     del config.model.layers[1:]
-    config.loss = config.loss.loss_fn  # The chunked loss needs a later torch.
     config.hf_assets_path = "data"
     config.dump_folder = "out"
     config.debug.seed = 1
@@ -71,7 +52,6 @@ def train(*arguments):
     importlib.import_module("torchtitan.train").main()
 
 
-pose_as_newer_torch()
 shims.pose_as_accelerator()
 torch._utils._get_available_device_type = lambda: "cpu"
 varlen.varlen_attn = causal_attention

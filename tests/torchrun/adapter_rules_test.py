@@ -132,7 +132,7 @@ def test_a_full_quota_ends_the_archives(start_rank, archives, monkeypatch, tmp_p
     rank.step(GRAPH)
     assert archives()
     if victim == "checkpoint":
-        Protection(rank.link, count_weights=lambda: 0, scores=None).make_room(tmp_path)
+        Protection(rank.link, count_weights=lambda: 0).make_room(tmp_path)
     else:
         with monkeypatch.context() as full:
             full.setattr(os, "fsync", Mock(side_effect=OSError(errno.EDQUOT, "quota")))

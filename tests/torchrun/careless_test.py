@@ -1,6 +1,5 @@
 """A restart gives the result and the files of plain Python, or the job stops before the harm."""
 
-import json
 import re
 import signal
 import sqlite3
@@ -13,9 +12,6 @@ from baselines import baseline
 from harness import HANG_SECONDS
 from interpreter import PACKAGE, PYTHON
 from torchrunning import MATCHES, SCRIPTS, TWO, environment, expect, start
-
-from teson.torchrun.files.protection import has_forgotten_score
-from teson.torchrun.restart.best_scores import BestScores
 
 pytestmark = pytest.mark.forks("torch")
 
@@ -108,9 +104,9 @@ def test_a_restart_before_the_first_save_appends_its_lines_once(case, kill):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("habit", "status"), [("only_exports", 1), ("none", 0)])
-def test_the_lines_of_another_experiment_are_never_taken_back(case, habit, status):
-    expect(start(case, CARELESS, habit, KILL=26, NEIGHBOUR=1), status, "another process has")
+@pytest.mark.parametrize("habit", ["only_exports", "none"])
+def test_the_lines_of_another_experiment_are_never_taken_back(case, habit):
+    expect(start(case, CARELESS, habit, KILL=26, NEIGHBOUR=1), 1, "another process has")
     assert "24\nanother experiment\n" in (case.folder / "results.csv").read_text()
 
 
@@ -121,9 +117,8 @@ def test_a_forgotten_best_score_is_restored(case):
 
 
 @pytest.mark.soak
-def test_a_lost_score_stops_the_job_before_the_best_model_is_replaced(case, other_mount):
-    run = start(case, CARELESS, "scores_with_tensors", BEST=20, KILL=34, OUT=other_mount)
-    expect(run, 1, "was stopped before it replaced", "best.pt")
+def test_a_best_score_that_is_a_tensor_is_restored(case, other_mount):
+    expect(start(case, CARELESS, "scores_with_tensors", BEST=20, KILL=34, OUT=other_mount), 0)
     assert step_in(other_mount / "best.pt") == 20
 
 
@@ -139,52 +134,6 @@ def test_a_model_that_still_improves_is_replaced_with_a_backup(case, other_mount
     expect(run, 0, "that it has not loaded", plain_result(case))
     assert step_in(other_mount / "best.pt") == 40
     assert [step_in(each) for each in run.folder.glob("kept/**/best.pt")] == [30]
-
-
-@pytest.mark.parametrize(
-    ("written", "resumed", "steps_since", "expected"),
-    [
-        ([20, 10], 30, 10, True),
-        ([20, 10], 30, 0, True),  # It validates at its start.
-        ([20, 10], 30, 20, False),  # It has let the first occasion pass, so it knows its score.
-        ([30, 20, 10], 30, 10, False),  # It exports at each save.
-        ([40, 20], 50, 10, False),  # It exports at every other save, or alternates two names.
-        ([10], 30, 10, False),
-    ],
-)
-def test_only_a_skipped_occasion_shows_a_forgotten_score(written, resumed, steps_since, expected):
-    assert has_forgotten_score(written, resumed, steps_since) == expected
-
-
-class Stopper:
-    def __init__(self):
-        self.lowest = None
-        self.waits = 0
-
-    def note(self, loss):
-        if self.lowest is None or loss < self.lowest - 0.001:
-            self.lowest = loss
-            self.waits = 0
-        else:
-            self.waits += 1
-
-
-def test_scores_are_found_by_their_use_and_settings_are_left_alone():
-    def attempt(losses, limit, earlier=None):
-        stopper, record, peak, top = Stopper(), {"least": 9.0}, 0, 0.0
-        limit = min(limit, 100.0)
-        scores = BestScores()
-        scores.restore(earlier or {})
-        scores.read()
-        for loss in losses:
-            stopper.note(loss)
-            peak = max(peak, -loss + 5)
-            if record["least"] > loss:
-                record["least"], top = loss, loss + 1
-        return scores.read(), (stopper.lowest, stopper.waits, record["least"], peak, top, limit)
-
-    saved, _ = attempt([3.0, 1.0, 2.0], limit=7.0)
-    assert attempt([4.0], 8.0, json.loads(json.dumps(saved)))[1] == (1.0, 2, 1.0, 4.0, 0.0, 8.0)
 
 
 @baseline

@@ -43,19 +43,28 @@ def test_a_right_resume_gets_no_warning_and_keeps_no_files(case, habit):
     [
         ("picks_best", 34, 8),
         ("picks_best", 24, 40_000),
-        ("picks_best_at_start", 34, 8),
         ("picks_best_anew", 34, 40_000),  # A large file is kept as a hard link.
         ("picks_best_anew", 54, 8),  # No step follows the save.
     ],
 )
-def test_the_best_model_is_kept_if_a_restart_overwrites_it(case, habit, kill, width):
+def test_the_best_model_outlasts_a_restart(case, habit, kill, width):
     import torch
 
-    run = run_with(case, habit, KILL=kill, WIDTH=width, PET_RESUME_CHECK="warn")
-    expect(run, 0, "that it has not loaded")
-    (kept,) = (each for each in run.folder.glob("kept/**/*") if each.is_file())
-    assert kept.name == "best.pt" and torch.load(kept)[0] == 20
-    assert torch.load(case.folder / "out/best.pt")[0] > 20
+    expect(run_with(case, habit, KILL=kill, WIDTH=width), 0)
+    assert torch.load(case.folder / "out/best.pt")[0] == 20
+
+
+@pytest.mark.parametrize("check", ["stop", "warn"])
+def test_a_validation_before_the_first_step_does_not_cost_the_best_model(case, check):
+    import torch
+
+    run = run_with(case, "picks_best_at_start", KILL=34, PET_RESUME_CHECK=check)
+    if check == "stop":
+        expect(run, 1, "was stopped before it replaced")
+        assert torch.load(case.folder / "out/best.pt")[0] == 20
+    else:
+        expect(run, 0, "that it has not loaded")
+        assert [torch.load(each)[0] for each in run.folder.glob("kept/**/best.pt")] == [20]
 
 
 def test_a_first_save_of_two_files_is_taken_back_whole(case):

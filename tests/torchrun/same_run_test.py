@@ -17,7 +17,7 @@ SOAK = pytest.mark.soak
 
 SCRIPT = SCRIPTS / "same_run.py"
 CHOICES = {
-    "data": "by_step python numpy torch loader workers",
+    "data": "by_step python numpy torch loader workers augmented",
     "split": "before_load after_load",
     "noise": "none dropout forcing target",
     "schedule": "none warm by_epoch",
@@ -25,6 +25,9 @@ CHOICES = {
     "every": "6 6 4",
     "layout": "last numbered",
     "best": "none global attribute",
+    "counter": "none before_model after_step entry tensor patience",
+    "history": "none objects rows array window",
+    "habit": "none meters offset",
     "mistake": "none none none none forgets_average forgets_schedule forgets_shadow skips_epoch",
 }
 
@@ -56,6 +59,8 @@ def saved_step(case):
         pytest.param("data=torch noise=target", "14:step", marks=SLOW),
         pytest.param("schedule=warm", "6:validation,12:validation,18:validation", marks=SOAK),
         pytest.param("schedule=warm layout=numbered", "7:step,18:validation", marks=SOAK),
+        pytest.param("mistake=forgets_shadow counter=patience habit=offset", "15:step", marks=SOAK),
+        pytest.param("data=augmented every=4 noise=target", "10:step,22:step", marks=SOAK),
         pytest.param("data=workers every=4 noise=dropout", "10:step", marks=SOAK),
         pytest.param("data=numpy split=after_load mistake=forgets_schedule", "14:step", marks=SOAK),
     ],
@@ -97,7 +102,6 @@ def test_a_batch_that_was_fetched_ahead_is_only_a_warning(case):
         pytest.param("mistake=skips_epoch", "step 13 has other inputs", marks=SLOW),
         pytest.param("mistake=forgets_average average=module", "of the class Net", marks=SLOW),
         pytest.param("mistake=forgets_average average=buffers", "of the class Module", marks=SOAK),
-        pytest.param("mistake=forgets_shadow", "the variable `shadow`", marks=SOAK),
         pytest.param("mistake=forgets_schedule schedule=by_epoch", "lost its count", marks=SOAK),
         pytest.param("mistake=skips_epoch noise=dropout", "step 13 has other inputs", marks=SOAK),
     ],
@@ -157,13 +161,10 @@ def test_generated(case, number):
     run = start(case, *words, KILL=kills).wait(HANG_SECONDS)
     # The restart cannot tell the draws of the split from those of its first batch.
     is_ambiguous = (way["data"], way["split"]) == ("python", "after_load")
-    if run.status != 0 and (way["mistake"] != "none" or is_ambiguous):
+    if run.status != 0 and (way["mistake"] not in ("none", "forgets_shadow") or is_ambiguous):
         # A restart that skips its last epoch makes no step, and so never reaches its last save.
         is_idle = way["mistake"] == "skips_epoch" and "resumed" not in run.text()
         expect(run, 1, "--resume-check=warn" if is_idle else "wrong resume")
         return
     expect(run, 0)
-    if way["data"] in ("loader", "workers") and (way["every"], way["noise"]) == ("4", "target"):
-        if "other random numbers" in run.text():  # The first step within a pass has other noise.
-            return
     assert result_in(run.text()) == plain_result(case, *words), run.text()

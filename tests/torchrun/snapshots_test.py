@@ -54,6 +54,10 @@ def test_no_snapshot_ends_an_epoch_or_appears_in_the_output_folder(case):
     assert all(step % 5 for step in snapshots(run)), snapshots(run)
 
 
+def test_a_callbacks_variables_outlast_a_kill_after_the_training(case):
+    is_as_under_torchrun(case, "best", "attempt 1 ended after step 60", KILL_AT_END=1)
+
+
 def test_a_snapshot_never_becomes_the_best_checkpoint(case):
     is_as_under_torchrun(case, "best", USED, "best checkpoint-29", KILL_AFTER=33)
 

@@ -38,6 +38,7 @@ def begin_stage(saves: Saves) -> list[str]:
 
 def end_stage(saves: Saves) -> None:
     """A restart runs the code after the stage again, so the last checkpoint is complete."""
+    saves.link.guarded(saves.steps.continuation.on_place, f"end {saves.stage}", int, True)
     saves.link.send(messages.Saved(saves.steps.count))
     saves.link.send(messages.StageEnded(saves.stage))
 

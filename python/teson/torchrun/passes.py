@@ -249,11 +249,12 @@ class Passes:
         self._watches_all_calls = self._on_model(model)
         self._watch_calls(False)
         if not self.seen.backward_passes:
-            self._link.guarded(self._continuation.on_model)
             self.seen.model_class = type(model)
             self.seen.calls += model.training
             if self.has_repeatable_inputs:
                 self.seen.inputs = sampling.sample(tensors, _INPUT_ELEMENTS)
+            digest = functools.partial(sampling.digest, self.seen.inputs)
+            self._link.guarded(self._continuation.on_model, digest)
             self.seen.random = self._random_state()
             self.seen.began = time.monotonic()
 

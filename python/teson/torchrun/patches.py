@@ -15,10 +15,12 @@ STEPS = Dependency(
     "2.3 to 2.16",
     {
         "torch._C": "_current_graph_task_id _is_tracing _are_functorch_transforms_active",
+        "torch:Tensor": "_version",
         "torch.autograd": "backward=",
         "torch.nn:Module": "__call__= load_state_dict=",
         "torch.optim:Optimizer": "__init__= load_state_dict=",
         "torch.utils.data:DataLoader": "__iter__=",
+        "torch.utils.data.dataloader:_BaseDataLoaderIter": "__next__= self._num_yielded",
         "torch.amp:GradScaler": "step=",
         "torch.cuda.amp:GradScaler": "step=",
         "torch.cuda:CUDAGraph": "capture_begin= capture_end= replay=",

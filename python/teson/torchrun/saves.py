@@ -79,7 +79,7 @@ class Saves:
     def __init__(self, link: Link, steps: Steps) -> None:
         self.link = link
         self.steps = steps
-        self.protection = Protection(link, self._count_weights, steps.continuation.best_scores)
+        self.protection = Protection(link, self._count_weights)
         self.snapshots = Snapshots(link, steps)
         self.stage = 0  # counts the calls of a framework's training loop, such as Trainer.train
         self.ignores_writes = False

@@ -100,7 +100,6 @@ class Steps:
         self.on_step: list[Callable[[], None]] = []  # called just before a step is reported
         self._link = link
         self.continuation = Continuation(link, self._find_weights)
-        self.on_step.append(self.continuation.end_step)
         self.passes = Passes(link, self._on_model, self.continuation)
         self._optimizers = weakref.WeakSet[Any]()
         # The units of each optimizer, by the id of the unit's first parameter.
@@ -150,6 +149,14 @@ class Steps:
             self._link.guarded(self.continuation.on_pass, loader)
             return plain_iter(loader)
 
+        @patches.STEPS.wrap("torch.utils.data.dataloader:_BaseDataLoaderIter.__next__")
+        def next_batch(plain_next: Original, batches: Any) -> Any:
+            place = self._link.guarded(self.continuation.before_batch, not batches._num_yielded)
+            batch = plain_next(batches)
+            if place:
+                self._link.guarded(self.continuation.after_batch, place)
+            return batch
+
         register_optimizer_step_pre_hook(lambda optimizer, *_: before(optimizer))
         register_optimizer_step_post_hook(lambda optimizer, *_: after(optimizer))
         _watch_cuda_graphs(self._link, self.passes, before, after)
@@ -179,7 +186,9 @@ class Steps:
                 if sample := self._full_sample(unit.number, optimizer, parameters):
                     sample.is_of_snapshot = is_of_snapshot
                     self._link.send(replace(sample, step=self.count, is_saved=True))
-        if not is_of_snapshot:
+        if is_of_snapshot:
+            self.continuation.on_snapshot()
+        else:
             self._round = Round(self.count)
             self._link.guarded(self.continuation.on_export)
 
@@ -357,6 +366,7 @@ class Steps:
         return step
 
     def _report(self, fingerprint: messages.Step) -> None:
+        self._link.guarded(self.continuation.end_step, fingerprint.loss)
         for hook in self.on_step:
             self._link.guarded(hook)
         self.count += 1

@@ -12,6 +12,7 @@ import os
 import random
 import signal
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -32,6 +33,9 @@ DEFAULTS = dict(
     every="6",
     layout="last",
     best="none",
+    counter="none",
+    history="none",
+    habit="none",
     mistake="none",
 )
 way = SimpleNamespace(**DEFAULTS | dict(word.split("=") for word in sys.argv[1:]))
@@ -56,6 +60,12 @@ class Net(nn.Module):
         return nn.functional.dropout(self.layers(x), 0.3, self.training and way.noise == "dropout")
 
 
+class Tally:
+    def __init__(self):
+        self.total = 0
+        self.bad_epochs = 0
+
+
 def die_if_due(step, moment):
     mark = Path(f"killed_{step}_{moment}")
     is_due = f"{step}:{moment}" in os.environ.get("KILL", "").split(",")
@@ -75,6 +85,9 @@ def batches(first):
     if way.data in ("loader", "workers"):
         loader = DataLoader(training, 4, shuffle=True, num_workers=way.data == "workers")
         yield from (ids.tolist() for ids in itertools.islice(loader, first % EPOCH, None))
+    elif way.data == "augmented":
+        loader = DataLoader(training, 4, shuffle=True, collate_fn=lambda x: random.sample(x, 3))
+        yield from itertools.islice(loader, first % EPOCH, None)
     elif way.data == "by_step":
         yield from (training[step % EPOCH * 4 :][:4] for step in steps)
     elif way.data == "ahead":
@@ -86,9 +99,13 @@ def batches(first):
 
 
 def train(ids, epoch):
+    global tokens, spent
+    began = time.monotonic()
+    tokens += sum(ids) * (way.counter == "before_model")
     x = rows[ids] + epoch
     target = x + torch.randn_like(x) if way.noise == "target" else x
-    (model(x) - target).square().mean().backward()
+    loss = (model(x) - target).square().mean()
+    (loss * (1 + tokens / 1e6)).backward()
     optimizer.step()
     optimizer.zero_grad()
     for mean, weight in zip(average.state_dict().values(), net.parameters()):
@@ -96,6 +113,23 @@ def train(ids, epoch):
     for mean, weight in zip(shadow.values(), net.parameters()):
         mean.lerp_(weight.detach(), 0.1)
     seen.extend(ids)
+    tokens += sum(ids) * (way.counter == "after_step")
+    counts["rows"] += len(ids) * (way.counter == "entry")
+    counts["tensor"] += way.counter == "tensor"
+    tally.total += loss.item() * (way.habit == "meters")
+    spent += (time.monotonic() - began) * (way.habit == "meters")
+    remember(loss.item())
+
+
+def remember(loss):
+    if way.history == "objects":
+        history.append(SimpleNamespace(loss=loss, tally=copy.copy(tally), file=Path(str(step))))
+    elif way.history == "rows":
+        history.extend([loss] * 65 for _ in range(200))
+    elif way.history == "array":
+        table[step * 4000] = loss
+    elif way.history == "window":
+        history[:] = [*history[-4:], torch.tensor(loss)]
 
 
 def validate(step):
@@ -115,6 +149,9 @@ def pick_best(error):
     """The checkpoint lacks the best score."""
     global best
     is_best = error < best if way.best == "global" else error < record.least
+    tally.bad_epochs = 0 if error < best else tally.bad_epochs + 1
+    if way.counter == "patience" and tally.bad_epochs == 2:
+        net.layers[0].bias.data.zero_()
     best = min(best, error)
     if error < record.least:
         record.least = error
@@ -166,16 +203,22 @@ seen = []
 shadow = copy.deepcopy(net.state_dict()) if way.mistake == "forgets_shadow" else {}
 best = float("inf")
 record = SimpleNamespace(least=1e9)
+tokens, spent, done, tally, counts = 0, 0.0, 0, Tally(), {"rows": 0, "tensor": torch.zeros(2)}
+history, means, table = [], [], numpy.zeros(100_000)
 if way.split == "before_load":
     training, validation = split()
-step = load()
+step = first = load()
 if way.split == "after_load":
     training, validation = split()
 fetched = [[training[each] for each in PICKERS["torch"]()]] if way.data == "ahead" else []
 while step < 4 * EPOCH:
     for ids in batches(step):
         train(ids, epoch=step // EPOCH)
-        step += 1
+        done += 1
+        step = first + done if way.habit == "offset" else step + 1
+        if step % EPOCH == 0:
+            means.append(tally.total / EPOCH)
+            tally.total = 0
         if way.schedule != "by_epoch" or step % EPOCH == 0:
             schedule.step()
         if step % int(way.every) == 0:
@@ -183,10 +226,13 @@ while step < 4 * EPOCH:
             validate(step)
         die_if_due(step, "step")
 if rank == 0:
-    tensors = [*net.parameters(), *average.state_dict().values()]
+    tensors = [*net.parameters(), *average.state_dict().values(), *shadow.values()]
     digest = hashlib.sha256(b"".join(each.detach().numpy().tobytes() for each in tensors))
     best_step = way.best != "none" and torch.load("best.bin")[0]
-    print("RESULT", digest.hexdigest(), Path("scores.csv").read_text().split(), best_step)
+    print("RESULT", digest.hexdigest(), Path("scores.csv").read_text().split(), best_step, end=" ")
+    rows = [(x.loss, vars(x.tally), x.file) if way.history == "objects" else x for x in history]
+    kept = hashlib.sha256(repr(rows).encode() + table.tobytes()).hexdigest()
+    print(tokens, counts, tally.bad_epochs, means, kept)
     different = {tuple(seen[first : first + 4]) for first in range(0, len(seen), 4)}
     print(f"{len(different)} batches, {len(set(seen) & set(validation))} leaks")
 if world_size > 1:

@@ -75,6 +75,18 @@ class Faults(TrainerCallback):
             kill()
 
 
+class Tally(TrainerCallback):
+    """No checkpoint holds its state."""
+
+    def __init__(self):
+        self.steps = 0
+        self.rates = []
+
+    def on_step_end(self, args, state, control, optimizer, **_):
+        self.steps += 1
+        self.rates.append(optimizer.param_groups[0]["lr"])
+
+
 class Average(TrainerCallback):
     def on_train_begin(self, args, state, control, **_):
         if last:
@@ -121,6 +133,7 @@ arguments = TrainingArguments(
     **options,
 )
 callbacks = [Faults, Average] if "average" in case else [Faults]
+callbacks.append(tally := Tally())
 trainer = Trainer(net, arguments, train_dataset=rows, eval_dataset=rows[:4], callbacks=callbacks)
 if case == "best":  # Each step is the best so far, up to one that has no checkpoint.
     arguments.metric_for_best_model = "distance"
@@ -131,11 +144,14 @@ if case == "shuffle":  # It draws from the global generator, as the epoch begins
     sampler = torch.utils.data.SubsetRandomSampler(range(len(rows)))
     trainer._get_train_sampler = lambda *_: sampler
 trainer.train(last)
+if "KILL_AT_END" in os.environ and is_first_attempt:
+    time.sleep(1)
+    kill()
 print_weights(average if "average" in case else net)
 if trainer.is_world_process_zero():
     evaluated = [each["step"] for each in trainer.state.log_history if "eval_loss" in each]
     best = os.path.relpath(trainer.state.best_model_checkpoint or out, out)
     files = sorted(str(each.relative_to(out)) for each in pathlib.Path(out).rglob("*"))
-    print(f"result: evaluated {evaluated}, best {best}, files {files}")
+    print(f"result: evaluated {evaluated}, best {best}, {vars(tally)}, files {files}")
 torch.distributed.barrier()
 torch.distributed.destroy_process_group()

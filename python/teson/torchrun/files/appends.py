@@ -264,8 +264,11 @@ class Appends:
                 f"since {why}another process has written there too"
             )
             is_table = len(ranks) == 1 and path not in open_paths()  # Many share an open log.
-            if is_table and not job.resumed_step and job.options["resume-check"] == "stop":
-                self._link.stop_job(f"{text}. Remove this run's lines, and give --start-anew")
+            if is_table and job.options["resume-check"] == "stop":
+                self._link.stop_job(
+                    f"{text}. Remove this run's lines after step {job.resumed_step}, and give "
+                    "--resume-check=warn"
+                )
             self._link.warn(
                 Topic.AS_UNDER_TORCHRUN,
                 f"{text}. As under torchrun, the repeated steps' lines are there twice",

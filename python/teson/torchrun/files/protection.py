@@ -22,10 +22,8 @@ from teson.common.file_events import Change, FileEvent, holds_data, is_muted, is
 from teson.common.kept_files import SMALL_BYTES_MAX, KeptFiles, endangered_by
 from teson.torchrun import messages
 from teson.torchrun.files.mounts import mount_of
-from teson.torchrun.files.scores import may_hold_score
 from teson.torchrun.link import Link
 from teson.torchrun.messages import Topic, Verdict
-from teson.torchrun.restart.best_scores import BestScores
 from teson.torchrun.snapshots.files import remove
 
 # A rank that saves no weights may still save its random state, or its position in the data. So this
@@ -49,16 +47,6 @@ def is_binary(file: Path) -> bool:
 def has_aliases(file: Path) -> bool:
     """Whether an open handle or a hard link would miss a write that replaces this file."""
     return file.exists() and (file.stat().st_nlink > 1 or is_open(str(file)))
-
-
-def has_forgotten_score(written: list[int], resumed: int, steps_since: int) -> bool:
-    """Whether a restart writes a file as a script does that has forgotten its best score.
-
-    Such a script had let an occasion pass before its checkpoint of step `resumed`, and takes the
-    first occasion after the restart. `written` has the steps of the earlier writes, newest first.
-    """
-    gaps = [later - earlier for later, earlier in zip(written, written[1:]) if later > earlier]
-    return bool(gaps) and steps_since <= min(gaps) <= resumed - written[0]
 
 
 def _inherited_from(folder: Path) -> list[object]:
@@ -90,10 +78,6 @@ class LoadedFiles:
     def has_any_in(self, places: Iterable[str]) -> bool:
         return not self._paths.isdisjoint(places)
 
-    def written_since(self, time_ns: int) -> list[Path]:
-        files = filter(Path.is_file, map(Path, self._paths))
-        return [each for each in files if each.stat().st_mtime_ns >= time_ns]
-
     def _on_open(self, path: Any, _: object, flags: int) -> None:
         if not flags & os.O_WRONLY:
             self.add(path)
@@ -105,14 +89,13 @@ class Protection:
     After a restart, replaced files also stay under the attempt's label until the resume check has
     passed. A *foreign* file is one that is older than this run, such as an earlier run's
     checkpoint. Weights that a restart overwrites without having loaded them stay for good, since
-    they may be the best model of a script that has forgotten its best score.
+    they may be the best model by a score that only a library's object has held.
     """
 
-    def __init__(self, link: Link, count_weights: Callable[[], int], scores: BestScores) -> None:
+    def __init__(self, link: Link, count_weights: Callable[[], int]) -> None:
         job = link.job
         self.loaded = LoadedFiles(link)
         self._count_weights = count_weights
-        self._scores = scores
         self._is_restart = link.verdict == Verdict.PENDING and not job.past["was_completed"]
         # --resume ignores an earlier run's checkpoints, which a user may not expect to lose.
         self.keeps_foreign_files = bool(job.options["resume"]) and not job.past["saves"]
@@ -333,13 +316,9 @@ class Protection:
             self._removed_models[file] = self.label(step) if step else self._link.job.label
             return
         resumed = self._resumed_save()
-        is_unknown = not self._scores.knows_any
-        if resumed and is_unknown and has_forgotten_score(written, resumed["step"], step):
-            # A script that knows its score may also improve on it at the first occasion.
-            if not may_hold_score(self.loaded.written_since(self._link.job.past["run_began_ns"])):
-                self._stop_before(
-                    file, "the script had ceased to write it. Save the best score in the checkpoint"
-                )
+        # A validation at the start comes before the variables are restored.
+        if resumed and not step and written and written[0] < resumed["step"]:
+            self._stop_before(file, "no step has come yet. Save the best score in the checkpoint")
         try:
             self._keep_unloaded(file, change)
         except FileNotFoundError:  # Another rank was first.
@@ -367,8 +346,7 @@ class Protection:
         fate = f"kept in '{self._unloaded.folder}'" if is_kept else "lost"
         self._link.warn(
             Topic.NOT_CHECKED,
-            "this restart overwrites weights that it has not loaded. If those are the best model "
-            f"so far, the script must restore its best score too. The earlier files are {fate}",
+            f"this restart overwrites weights that it has not loaded. The earlier files are {fate}",
         )
 
     def _can_keep_for_good(self, file: Path, status: os.stat_result) -> bool:

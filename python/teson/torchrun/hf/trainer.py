@@ -100,8 +100,10 @@ def adapt(saves: Saves, _: object) -> None:
 
         def on_save(self, *_: Any, **__: Any) -> None:
             self._has_saved = True
+            saves.steps.continuation.expect_save()
 
         def on_step_begin(self, *_: Any, **__: Any) -> None:
+            link.guarded(saves.steps.continuation.on_place, f"step {saves.stage}")
             if self._has_saved:
                 link.send(messages.Saved(saves.steps.count))
             self._has_saved = False

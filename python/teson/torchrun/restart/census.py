@@ -8,7 +8,6 @@ from typing import Any, TypedDict
 
 from teson.common.dependency import Original
 from teson.torchrun import patches, sampling
-from teson.torchrun.restart import variables
 
 _instances = weakref.WeakValueDictionary[int, Any]()  # by id, since a module may define __eq__
 
@@ -57,29 +56,22 @@ def take_census() -> Census:
     return Census(modules=modules, schedule=max(counts, default=0))
 
 
-def tensors_in_variables() -> dict[str, int]:
-    """Returns a digest of each dict or list of weights in the script's variables, as of an EMA."""
-    import torch
-
-    digests = {}
-    for frame, own in variables.of_script():
-        for name, value in list(own.items()):
-            if isinstance(value, dict | list):
-                parts = value.values() if isinstance(value, dict) else value
-                if parts and all(isinstance(each, torch.Tensor) for each in parts):
-                    tensors = list(sampling.local_shards(list(parts)))
-                    if _are_like_weights(tensors):
-                        key = f"`{name}` in {frame.f_code.co_name}"
-                        digests[key] = sampling.digest(sampling.sample(tensors))
-    return digests
+def addresses_of_weights() -> set[int]:
+    """Returns where the memory of each parameter and buffer begins."""
+    tensors = (x for each in _modules() for x in (*each.parameters(False), *each.buffers(False)))
+    return {each.untyped_storage().data_ptr() for each in sampling.local_shards(tensors)}
 
 
-def _are_like_weights(tensors: list[Any]) -> bool:
-    """A batch or a list of losses has other shapes than the modules' parameters."""
-    modules = (x for x in list(_instances.values()) if hasattr(x, "parameters"))
-    parameters = [each for module in modules for each in module.parameters(recurse=False)]
-    shapes = {each.shape for each in sampling.local_shards(parameters)}
-    return len(shapes.intersection(each.shape for each in tensors)) > 1
+def is_copy(module: Any) -> bool:
+    """Whether another module has other parameters of the same shapes, as the best model so far."""
+    own = list(module.parameters())
+    others = (list(each.parameters()) for each in _modules())
+    alike = (x for x in others if [each.shape for each in x] == [each.shape for each in own])
+    return bool(own) and any(each[0] is not own[0] for each in alike)
+
+
+def _modules() -> list[Any]:
+    return [each for each in list(_instances.values()) if hasattr(each, "parameters")]
 
 
 def lost_module(earlier: list[Census], now: Census) -> str:

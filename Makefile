@@ -57,7 +57,6 @@ test-slow: build ## runs the other tests of CI: faults, clusters, simulations, H
 
 test-newest: programs ## installs the wheel without pins, and runs each command through a kill; needs 20 GB of disk
 	@tools/setup --test-tools
-	@tools/setup --package-tools
 	@OMP_WAIT_POLICY=PASSIVE build/venv/bin/pytest -m soak tests/install/newest_test.py
 
 lint: $(if $(LINTERS),$(if $(filter clang-tidy,$(LINTERS)),configure,setup),configure) ## lints new files; LINTERS="ruff mypy" runs only those

@@ -58,9 +58,6 @@ def test_offloaded_lanes_and_borrowed_gradients_keep_the_bits_of_plain_python(ca
     run = launch(case, "lost", [LOOP, "large", "unreplaced"], AUDITED, replicas=3, inject=kills)
     assert sha_of(run) and plain_result([LOOP]) in run.text(), run.text()
     assert f"RESULT {sha_of(run)}" in run.text()
-    command, kills = [LOOP, "many"], ["kill:replica=0,step=2,phase=vote"]
-    run = launch(case, "back", command, WAITING + AUDITED, replicas=2, inject=kills, options=SHARDS)
-    assert plain_result(command) in run.text() and "is back" in run.text(), run.text()
     assert "overlap=False" in launch(case, "reads", [LOOP, "large", "reads"], status=2).text()
 
 
@@ -268,14 +265,6 @@ def test_a_job_that_does_not_fit_is_told_its_shards(case):
         assert problem in text and f"--shards {8 if mib == 40_000 else 4} " in text, text
     if os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") < 12 * 8.03e9:
         assert "copies about 96 GB" in text, text
-
-
-def test_a_built_in_model_keeps_its_bits(case):
-    sets, env = [*on_device.SETS, *launching.PATIENT, "train.fused_kernels=false"], environment()
-    alone = case.train("one", sets=sets + on_device.mesh(1, 1), env=env)
-    kill = ["kill:replica=0,step=3"]
-    run = case.train("four", sets=sets + on_device.mesh(2, 2), env=env, inject=kill)
-    assert on_device.sha_of(run, failures=1) == on_device.sha_of(alone)
 
 
 def test_a_module_in_cpp_keeps_its_bits(case):

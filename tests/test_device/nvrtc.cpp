@@ -110,7 +110,7 @@ bool build_library(Program& program) {
     const std::string own = fmt::format("{}.{}", stem, ::getpid());
     std::ofstream(own + ".cpp") << text;
     const std::string command = fmt::format(
-        "'{0}' -std=c++20 -O0 -w -ffp-contract=off -fno-strict-aliasing -fPIC -shared -pipe "
+        "'{0}' -std=c++20 -O1 -w -ffp-contract=off -fno-strict-aliasing -fPIC -shared -pipe "
         "'{1}.cpp' -o '{1}' 2>&1 && mv '{1}.cpp' '{2}.cpp' && mv '{1}' '{2}.so'",
         TESON_CXX, own, stem);
     // NOLINTNEXTLINE(bugprone-command-processor,cert-env33-c)

@@ -35,6 +35,11 @@ foreach(program teson teson-worker teson_python teson_python_torch teson_python_
   endif()
 endforeach()
 
+# For the marker `cpu_torch`. libtorch.so only loads the GPU libraries of its build (cmake/Torch.cmake), so an empty one gives the CPU build.
+file(CONFIGURE OUTPUT empty.cpp CONTENT "")
+add_library(teson_cpu_torch SHARED ${CMAKE_CURRENT_BINARY_DIR}/empty.cpp)
+set_target_properties(teson_cpu_torch PROPERTIES OUTPUT_NAME torch LIBRARY_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/cpu_torch)
+
 # Every header compiles alone, and twice. Not part of the default build: `cmake --build … --target headers_check`.
 add_custom_target(headers_check)
 file(GLOB folders ${PROJECT_SOURCE_DIR}/teson/*/CMakeLists.txt)

@@ -73,6 +73,18 @@ def forks(request, monkeypatch, session_folder):
 
 
 @pytest.fixture
+def cpu_torch(request, monkeypatch):
+    """Applies the marker `cpu_torch`, unless the jobs would choose this machine's GPUs.
+
+    Another library path would also cost further fork servers.
+    """
+    has_gpus = Path("/dev/nvidiactl").exists() or Path("/dev/kfd").exists()
+    marker = request.node.get_closest_marker
+    if marker("cpu_torch") and not marker("forks") and not has_gpus:
+        monkeypatch.setenv("LD_LIBRARY_PATH", str(PROGRAM.parents[1] / "cpu_torch"), prepend=":")
+
+
+@pytest.fixture
 def timeouts(request):
     """A soak test keeps the product's timeouts, which the other tiers raise for a busy machine."""
     lenient = harness.LENIENT.copy()
@@ -83,7 +95,7 @@ def timeouts(request):
 
 
 @pytest.fixture
-def case(request, forks, timeouts):
+def case(request, forks, cpu_torch, timeouts):
     """A test's folder and processes. The folder is kept if the test fails."""
     failures = request.session.testsfailed
     working_folder = Path.cwd()

@@ -13,7 +13,7 @@ import harness
 import pytest
 import torchrunning
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cpu_torch]
 
 LIMIT = 1 << 30
 FILL = f"memory = b'x' * {LIMIT}"

@@ -23,7 +23,12 @@ MARKERS = [
     (
         pytest.mark.forks("torch"),
         """python_test.state_that_forward python_test.what_a_module python_test.a_function
-        python_test.a_model_that_guesses""",
+        python_test.a_model_that_guesses python_test.an_exception python_test.what_would_not""",
+    ),
+    (
+        pytest.mark.cpu_torch,
+        """evaluation_test faults_test many_hosts_test mistakes_test plan_test
+        resume_test same_bits_test seen_test sick_machines_test weights_test""",
     ),
     # They compare the speeds of workers, or inject faults by the clock.
     (pytest.mark.alone, "soak. sick_machines_soak.a_slow_worker"),

@@ -8,6 +8,8 @@ import pytest
 from checkpoint_file import newest
 from harness import APART, ENDLESS, wait_until
 
+pytestmark = pytest.mark.cpu_torch
+
 # A constant rate of 0.003 after the warm-up, and a checkpoint after each session.
 SETS = [
     "optimizer.min_ratio=1",

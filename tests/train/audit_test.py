@@ -9,6 +9,8 @@ import s3
 from chain import events
 from namespaces import Cluster
 
+pytestmark = pytest.mark.cpu_torch
+
 # With two waves a step, an audit follows every fifth step.
 SMALL = ["train.steps=18", "batch.sequences=1", "batch.sequence_length=16"]
 SETS = [*SMALL, "cluster.audit_cost=0.1", "checkpoint.every=2", "checkpoint.keep=1"]

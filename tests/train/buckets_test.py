@@ -14,6 +14,8 @@ from on_device import sha_of
 from on_hooks import train
 from operating import agents_of
 
+pytestmark = pytest.mark.cpu_torch
+
 # Four blocks of 0.8 MiB, and an embedding and a head of 1 MiB.
 MODEL = [
     "model.hidden=128",

@@ -8,7 +8,7 @@ from chain import events
 from harness import ENDLESS, wait_until
 from namespaces import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cpu_torch]
 
 
 def wait_rejoin(run):

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.cpu_torch]
 
 COMMON = [
     "cluster.replicas=1",

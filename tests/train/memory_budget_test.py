@@ -9,6 +9,8 @@ from harness import TINY
 from on_device import SETS, mesh, plan, sha_of, teson, train
 from sweeps import IS_WHOLE
 
+pytestmark = pytest.mark.cpu_torch
+
 JOB = [
     "model.hidden=256",
     "model.feed_forward=512",

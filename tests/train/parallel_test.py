@@ -16,6 +16,8 @@ from on_device import assert_planned_peak, plan, sha_of
 from on_mesh import JOB, assert_gradients_of_one_worker, mesh, on_cpus, on_the_device, parameters_of
 from sweeps import sample
 
+pytestmark = pytest.mark.cpu_torch
+
 KILL = ["kill:replica=1,step=2"]
 PATIENT = ["cluster.heartbeat_ms=1000"]
 EIGHT = {"shards": 2, "tensor": 2, "pipeline": 2}

@@ -36,7 +36,7 @@ def summary(case, name):
     return json.loads((case.folder / "runs" / name / "summary.json").read_text())
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_readme_works_outside_a_checkout(case):
     (case.folder / "examples").symlink_to(SOURCE / "examples")
     recipe = shell(case, f"make --dry-run -C '{SOURCE}' demo")
@@ -70,7 +70,7 @@ def test_the_pages_on_running_work(case):
     assert "peak per worker" in follow(case, "docs/guides/memory.md")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_tutorial_on_spikes_works(case):
     enter_checkout(case)
     printed, page = (

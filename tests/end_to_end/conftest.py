@@ -11,7 +11,7 @@ import pytest
 MARKERS = [
     (
         pytest.mark.slow,
-        """conversations_test device_test evaluation_test faults_test health_test host_test
+        """device_test evaluation_test faults_test health_test host_test
         kubernetes_test many_hosts_test mistakes_test own_module_test partition_test plan_test
         proxy_test python_test resume_test same_bits_test sick_machines_test slurm_test
         weights_test""",
@@ -47,7 +47,8 @@ python_test.a_model_that_guesses python_test.a_script_trains python_test.a_worke
 python_test.what_a_module same_bits_test.a_graph_without same_bits_test.every_phase
 same_bits_test.other_optimizers same_bits_test.three_kills same_bits_test.what_a_group_shares
 slurm_test.a_corpus slurm_test.a_run_ slurm_test.an_allocation slurm_test.every_worker
-slurm_test.nodes_need_not"""
+slurm_test.nodes_need_not conversations_test. evaluation_test.a_stopped_evaluation
+sick_machines_test.an_alarm sick_machines_test.a_job_that_no_host weights_test.a_run_goes_on"""
 
 
 class HarnessModule(pytest.Module):

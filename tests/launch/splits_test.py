@@ -76,7 +76,7 @@ def test_a_loop_has_the_weights_of_plain_python_through_a_kill(case):
     assert_as_plain(case, ["padding"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_routers_balance_all_tokens_and_gemma_4_is_split(case):
     names = ["loss", "capacity", "gemma"]
     run = launch(case, "run", [LOOPS, "out.pt", *names], options=TWO)

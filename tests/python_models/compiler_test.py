@@ -62,7 +62,7 @@ def test_two_shards_of_the_test_device_have_the_gradient_of_pytorch(case):
     assert_gradients_of_pytorch({"llama": run})
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.forks("torch")
 def test_a_resumed_run_keeps_its_route(case):
     sets = [*job("Changeable"), "optimizer.decay_steps=4"]

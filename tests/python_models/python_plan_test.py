@@ -41,7 +41,7 @@ def model(name, route="compiler"):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_plan_has_the_peak_of_the_test_device(case):
     sets = model("mostly_frozen") + on_device.mesh(1, 2) + ["batch.sequences=8"]
     plan = on_device.plan(TINY, on_device.SETS + sets)

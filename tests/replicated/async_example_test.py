@@ -38,7 +38,7 @@ def assert_whole(case, text, updates):
     assert max(each["metrics"]["staleness"] for each in logged(case)) <= 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_reward_rises_and_reaches_the_report(case):
     text = finish(case, start(case, EXAMPLE, "--updates=40", env=VARIABLES), seconds=HANG_SECONDS)
     assert_whole(case, text, 40)

@@ -81,10 +81,8 @@ def test_a_sharded_learner_is_loaded_and_exported_with_its_extra_state(case, spa
     torch.testing.assert_close(tensors | torch.load(case.folder / "out/extra_state.pt"), expected)
 
 
-@pytest.mark.parametrize(
-    ("has_lora", "shards"),
-    [pytest.param(False, 1, marks=pytest.mark.slow), pytest.param(True, 2, marks=pytest.mark.soak)],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("has_lora", "shards"), [(False, 1), (True, 2)])
 def test_an_export_has_the_logits_of_plain_training(case, spawn, has_lora, shards):
     transformers = need("transformers")
     models = transformers.AutoModelForCausalLM

@@ -81,7 +81,7 @@ def test_a_restart_does_not_ask_torch_for_the_number_of_ranks_again(case):
     assert (case.folder / "asked").read_text() == "gpu\n"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.forks("torch")
 def test_each_delay_of_a_restart_is_shown_in_its_phase(case):
     script = DDP.read_text()

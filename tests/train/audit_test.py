@@ -96,7 +96,7 @@ def test_two_hosts_are_both_named_and_the_rollbacks_end(case):
     assert_undisturbed(case, case.train(sets=SETS), SETS)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_last_steps_of_sharded_replicas_are_audited_on_a_device(case):
     sets = on_device.mesh(2, 2)
     run = on_device.train(case, sets, inject=["miscompute:replica=1,step=6"])

@@ -55,7 +55,7 @@ def saved_pieces(run):
     return len(json.loads(manifest.read_text())["checkpoint"]["sections"][0]["pieces"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_replacement_takes_the_sizes_chosen_for_the_measured_link(case):
     with namespaces.Cluster(4, case.folder) as cluster:
         cluster.limit("200mbit", ["login", *cluster.hosts])
@@ -76,7 +76,7 @@ def test_a_replacement_takes_the_sizes_chosen_for_the_measured_link(case):
     case.assert_same_bits(run, MODEL)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_device_keeps_its_hash_with_any_sizes(case):
     sets = [*MODEL, "cluster.buckets=[]", "train.steps=3"]
     plain = on_device.sha_of(on_device.train(case, [*sets, *on_device.mesh(1, 1)]))

@@ -86,7 +86,7 @@ def test_a_kill_in_any_phase_keeps_the_hash_with_one_sum(case, phase):
     assert_peak(run, planned)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_budget_recomputes_only_the_blocks_that_it_must(case):
     batch = ["batch.lanes=2", "batch.sequences=4", "batch.sequence_length=128"]
     sets = [*JOB, *batch, *mesh(1, 2)]

@@ -51,7 +51,7 @@ def test_eight_ranks_have_the_hash_of_two(case):
     assert "replica 0 stage 1 shard 0 tensor 1" in run.text()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_eight_ranks_on_the_device_have_the_hash_of_two(case):
     expected = sha_of(on_the_device(case, mesh(tensor=2)))
     assert sha_of(on_the_device(case, mesh(shards=2, tensor=2, pipeline=2))) == expected

@@ -6,14 +6,15 @@ BUILD = build/$(PRESET)$(if $(TORCH),-torch-$(TORCH))
 OTHER_TORCH = $(if $(TORCH),$(CURDIR)/build/libtorch-$(TORCH)/torch)
 CONFIGURE = -B $(BUILD) $(addprefix -DTESON_TORCH_DIR=,$(or $(OTHER_TORCH),$(TESON_TORCH_DIR))) $(CMAKE_ARGS)
 GPU_WHEELS = build/gpu-wheels
-SLOW_TESTS = ^($(shell grep '^[A-Za-z]' tests/slow_tests.txt | paste -sd '|'))
+listed_tests = ^($(shell grep '^[A-Za-z]' tests/$(1)_tests.txt | paste -sd '|'))
+SLOW_TESTS = $(call listed_tests,slow)
 # The tests' jobs write no bytecode, so each of their processes would compile the package again.
 COMPILE_PYTHON = build/venv/bin/python -m compileall -q python/teson $(BUILD)/python/teson
 # Many tests mostly wait, so one more runs than there are cores. An OpenMP thread that spun would take the core that its peer needs.
 RUN_TESTS = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE tools/test $(BUILD) -LE soak -j $(shell expr $(JOBS) + 1) --output-on-failure --no-tests=error
 RUN_SOAK = $(COMPILE_PYTHON) && OMP_WAIT_POLICY=PASSIVE build/venv/bin/python tools/soak.py $(BUILD) -j $(JOBS) \
 	$(if $(filter-out 0,$(ALL)),--all) $(if $(SEED),--seed=$(SEED)) $(if $(PART),--part=$(PART))
-.PHONY: help setup configure build programs demo docs train test test-slow test-gpu gpu-wheels bench-gpu test-newest lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak fuzz clean
+.PHONY: help setup configure build programs demo docs train test test-slow test-gpu gpu-wheels bench-gpu test-newest lint wheel package check check-cuda check-arm format bench bench-actors bench-training bench-fsdp bench-parallel bench-ddp bench-launch bench-finetune soak soak-slice fuzz clean
 .DEFAULT_GOAL := help
 
 help: ## lists these targets
@@ -141,6 +142,10 @@ bench-finetune: programs ## fine-tunes a chat model beside TRL, from the command
 soak: build ## runs the long tests with sampled sweeps, or goes on with them; ALL=1, SEED=7, ONLY=regex, PART=3/4
 	@tools/setup --soak-tools
 	@$(RUN_SOAK) $(if $(ONLY),--only='$(value ONLY)')
+
+soak-slice: build ## runs light tests of the soak, which change with the commit, for MINUTES=2
+	@tools/setup --test-tools
+	@$(RUN_SOAK) --only='$(call listed_tests,slice)' --minutes=$(or $(MINUTES),2)
 
 fuzz: ## searches with libFuzzer for inputs that break a decoder, SECONDS=60 each
 	@tools/fuzz $(or $(SECONDS),60)

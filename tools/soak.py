@@ -11,8 +11,8 @@ import contextlib
 import dataclasses
 import hashlib
 import json
+import math
 import os
-import random
 import re
 import runpy
 import signal
@@ -27,6 +27,7 @@ from typing import Any
 TOOLS = Path(__file__).resolve().parent
 MEMORY_PER_JOB = 10e9  # Some tests train half a billion parameters.
 CLEAN_UP_SECONDS = 20
+FAILURE_LINES = 60
 reason_for_skip = runpy.run_path(str(TOOLS / "test"))["reason"]
 
 
@@ -107,7 +108,9 @@ class RunningTest:
         return Result(self.test.name, outcome, seconds, cpu_seconds, detail)
 
 
-def run_all(tests: list[Test], jobs: int, folder: Path) -> Iterator[Result]:
+def run_all(tests: list[Test], jobs: int, folder: Path, seconds: float) -> Iterator[Result]:
+    """A test that has not ended after so many seconds in all is stopped, and has no result."""
+    deadline = time.monotonic() + seconds
     pending = sorted(tests, key=lambda test: test.kind == "alone")
     running: list[RunningTest] = []
 
@@ -116,7 +119,7 @@ def run_all(tests: list[Test], jobs: int, folder: Path) -> Iterator[Result]:
         return not kinds if test.kind == "alone" else kinds.count(test.kind) < jobs
 
     try:
-        while pending or running:
+        while (pending or running) and time.monotonic() < deadline:
             while test := next(filter(may_start, pending), None):
                 pending.remove(test)
                 running.append(RunningTest(test, folder))
@@ -163,6 +166,11 @@ def read_passed(tests: list[Test], folder: Path) -> dict[str, Result]:
     return passed
 
 
+def print_end_of(log: Path) -> None:
+    """CI keeps only what is printed."""
+    print(*log.read_text(errors="replace").splitlines()[-FAILURE_LINES:], sep="\n", flush=True)
+
+
 def print_table(results: list[Result]) -> None:
     print("\n wall s   CPU s")
     print(*sorted(results, key=lambda result: -result.wall_seconds), sep="\n")
@@ -190,6 +198,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="chooses the samples (default: from the commit)")
     parser.add_argument("--only", default=".", help="a regular expression for the tests' names")
     parser.add_argument("--part", type=part_of, default="1/1", help="K/N: every Nth from the Kth")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop after so long")
     parser.add_argument("--folder", type=Path, help="go on with these results, despite changes")
     parser.add_argument("-j", "--jobs", type=int, default=len(os.sched_getaffinity(0)))
     arguments = parser.parse_args()
@@ -211,7 +220,8 @@ def main() -> None:
     tests = list_tests(arguments.build, arguments.only)[arguments.part]
     if not tests:
         sys.exit(f"soak: no test matches '{arguments.only}'; `ctest -N -L soak` lists them")
-    random.Random(seed).shuffle(tests)  # so that an early stop has seen every subject
+    # An early stop has then seen every subject, and further tests do not change the others' order.
+    tests.sort(key=lambda test: hashlib.sha256(f"{seed} {test.name}".encode()).digest())
     results = read_passed(tests, folder)
     print(f"soak: {len(tests)} tests with SEED={seed}, sweeps {extent}; logs in {folder}")
     if results:
@@ -221,10 +231,15 @@ def main() -> None:
     jobs = max(1, min(arguments.jobs, int(memory / MEMORY_PER_JOB)))
     with tempfile.TemporaryDirectory(prefix="teson-session-") as session:
         os.environ["TESON_TEST_SESSION"] = session
-        for result in run_all([test for test in tests if test.name not in results], jobs, folder):
+        pending = [test for test in tests if test.name not in results]
+        for result in run_all(pending, jobs, folder, 60 * arguments.minutes):
             (folder / f"{result.name}.json").write_text(json.dumps(dataclasses.asdict(result)))
             results[result.name] = result
             print(f"{len(results):4}/{len(tests)} {result}", flush=True)
+            if result.outcome == "FAILED":
+                print_end_of(folder / f"{result.name}.log")
+    if left := len(tests) - len(results):
+        print(f"soak: the time is over, with {left} tests left; the same command goes on")
     print_table(list(results.values()))
     sys.exit(any(result.outcome == "FAILED" for result in results.values()))
 

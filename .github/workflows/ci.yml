@@ -10,7 +10,7 @@ jobs:
   test:
     uses: ./.github/workflows/make.yml
     with:
-      arguments: test test-slow docs
+      arguments: test test-slow docs soak-slice
       artifact: manual
   oldest:
     uses: ./.github/workflows/make.yml

@@ -74,6 +74,16 @@ def test_an_interrupted_run_goes_on_until_the_sources_or_the_seed_change(tmp_pat
     assert calls.read_text().split() == ["7/", "8/", "7/1", "7/"]
 
 
+def test_a_test_that_the_time_limit_ends_does_not_fail(tmp_path):
+    add_test("quick", "true")
+    add_test("long", "trap 'exit 3' INT; echo $$ >pid; sleep 999", "RUN_SERIAL ON")
+    printed = soak("--minutes=0.1")
+    assert "with 1 tests left" in printed and printed.endswith("1 passed, 0 failed, 0 skipped\n")
+    assert not os.path.exists(f"/proc/{(tmp_path / 'build/pid').read_text().strip()}")
+    add_test("bad", "echo the cause; exit 3")
+    assert "the cause" in soak("--minutes=0.1", status=1)
+
+
 def test_only_a_test_that_waits_runs_beside_the_others():
     exclusive = "mkdir busy && sleep 0.5 && rmdir busy"
     for name in "ab":

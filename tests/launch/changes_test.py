@@ -160,9 +160,6 @@ def test_a_list_counts_as_appended_to_only_if_its_old_elements_are_unchanged(sta
 
 def test_appends_merge_by_their_tails_unless_an_item_rewrites_the_list(state):
     appended = importlib.import_module("teson.launch.state.holders").Appended
-    predictions = importlib.import_module("teson.launch.state.merging").predictions
-    old = [0]
-    found = predictions(["sum", "last item"], old, [appended([1]), appended([2, 3]), old])
-    assert found == {"sum": appended([1, 2, 3]), "last item": appended([])}
-    found = predictions(["last change"], old, [[5, 6], appended([1])])
-    assert found == {"last change": [0, 1]}
+    add_up = importlib.import_module("teson.launch.state.merging").add_up
+    assert add_up([0], [appended([1]), appended([2, 3])]) == appended([1, 2, 3])
+    assert add_up([0], [[5, 6], appended([1])]) == [5, 6, 1]

@@ -72,7 +72,6 @@ def test_loading_all_is_a_remedy_for_late_state(case, kind):
     [
         ("Hidden", "warning: the same samples of Hidden gave two different batches"),
         ("PooledOnce", "loading a batch changes `PooledOnce.cache`, but only in the process that"),
-        ("StreamNoisy", "warning: the collator of a stream has begun to draw random numbers"),
     ],
 )
 def test_state_that_one_check_cannot_see_is_reported_by_another(case, kind, expected):

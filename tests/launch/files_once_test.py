@@ -236,6 +236,56 @@ def test_without_landlock_a_program_that_removes_a_result_unannounced_stops_the_
     assert "has run again, and removed" in text and "exports/1.pt" in text, text
 
 
+@pytest.mark.soak
+def test_without_landlock_a_restart_lets_no_program_overwrite_a_result(case):
+    script = NO_LANDLOCK + LOOP + "{}.wait()" + EXPORTS.replace("{", "{{").replace("}", "}}")
+    program = "subprocess.Popen('echo >exports/1.pt', shell=True{})"
+    (case.folder / "exports").mkdir()
+    (case.folder / "a.py").write_text(script.format(program.format("")))
+    launch(case, "run", ["a.py", "."], options=["--steps=2"])
+    saved = (case.folder / "exports/1.pt").read_bytes()
+    launch(case, "run", ["a.py", "."], options=["--steps=4"])
+    (case.folder / "a.py").write_text(script.format(program.format(", stdout=subprocess.PIPE")))
+    text = launch(case, "run", ["a.py", "."], status=2).text()
+    assert "would run again on the run's files" in text, text
+    assert (case.folder / "exports/1.pt").read_bytes() == saved
+
+
+@pytest.mark.soak
+def test_a_file_that_a_dead_workers_program_has_begun_is_not_taken_for_whole(case):
+    (case.folder / "fetch.sh").write_text("sleep 0.1; echo half >data; sleep 0.1; kill -9 $1")
+    fetch = "if rank == 0 and not os.path.exists('data'): os.system(f'sh fetch.sh {os.getpid()}')"
+    loop = "\nfor _ in job.steps(range(2)): train()"
+    (case.folder / "a.py").write_text(LOOP + fetch + loop)
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=2).text()
+    assert "wrote 'data', which may be incomplete" in text, text
+
+
+@pytest.mark.soak
+def test_a_plain_mapping_has_one_writer(case):
+    code = """
+import mmap
+older = mmap.mmap((file := open("older", "r+b")).fileno(), 0)
+count = 0
+for step in job.steps(range(8)):
+    train()
+    if rank == 0:
+        count += 1
+        older[step] += 1
+        with open("newer", "r+b") as other, mmap.mmap(other.fileno(), 0) as newer:
+            newer[step] += 1
+print(count)
+"""
+    (case.folder / "a.py").write_text(LOOP + code)
+    for name in ("older", "newer"):
+        (case.folder / name).write_bytes(bytes(8))
+    kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=3"]}
+    launch(case, "run", ["a.py"], options=["--steps=6"], **kill)
+    launch(case, "run", ["a.py"], replicas=2, sets=WAITING)
+    for name in ("older", "newer"):
+        assert list((case.folder / name).read_bytes()) == [1] * 8, name
+
+
 @pytest.mark.slow
 @pytest.mark.cold  # The imports of torch touch files too.
 def test_a_check_changes_no_file_and_leaves_none(case):

@@ -27,7 +27,7 @@ def assert_plain_result(case, text, names):
 def test_dependent_microbatches_are_computed_in_order(case):
     text = launch(case, "run", [SCRIPT, *CASES], replicas=2).text()
     assert_plain_result(case, text, CASES)
-    assert "changes `meter.loss`, and the next one builds on that, so every worker must" in text
+    assert "a microbatch changes `net.centre`, so every worker must" in text
 
 
 @pytest.mark.soak
@@ -64,14 +64,15 @@ def test_plain_python_with_a_job_gives_the_same_result(case):
 
 
 @pytest.mark.soak
-def test_a_lasting_slowdown_needs_the_flag_and_a_first_use_or_a_timer_does_not(case):
+def test_a_lasting_slowdown_is_named_and_a_first_use_or_a_timer_is_none(case):
     healthy = ["first_use", "timer"]
     text = launch(case, "healthy", [SCRIPT, *healthy], replicas=3).text()
     assert_plain_result(case, text, healthy)
-    assert "in order" not in text and "`meter.seconds` differs each time" in text, text
+    assert "in order" not in text, text
 
-    text = launch(case, "run", [SCRIPT, "clears"], replicas=4, status=1).text()
-    assert re.search(r"dependent.py:\d+ uses .grad.* 4 times as slow.*--in-order", text), text
+    text = launch(case, "run", [SCRIPT, "clears"], replicas=4).text()
+    assert_plain_result(case, text, ["clears"])
+    assert re.search(r"dependent.py:\d+ uses .grad.* 4 times as slow", text), text
     text = launch(case, "iterator", [SCRIPT, "iterator"], replicas=2, status=2).text()
     assert "a microbatch advances `meter.numbers`" in text, text
     names = ["iterator", "smoothed", "clears"]
@@ -120,13 +121,13 @@ job.keep(weight=weight)
 def backward(x):
     seen.append(x)
     if process.worker().output._in_item is None:
-        show(Cost("only in a trial"))
+        show(Cost("only in a repeat"))
     (weight * x).backward()
 for step in job.steps(range(2)):
     job.accumulate(backward, [2 * step, 2 * step + 1])
 """)
     text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING).text()
-    assert text.count("teson: only in a trial") == 1, text
+    assert text.count("teson: only in a repeat") == 1, text
 
 
 @pytest.mark.slow
@@ -159,3 +160,74 @@ print("RESULT", meter.total, sums, numbers, thread.is_alive())
 """)
     text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING).text()
     assert plain(case, ["a.py"]) in text, text
+
+
+SMALL = """import json, os, threading, time, torch, teson
+job, model = teson.join(), torch.nn.Linear(1, 1)
+job.keep(model=model)
+"""
+
+
+@pytest.mark.soak
+def test_a_kept_timer_is_equal_on_all_workers(case):
+    (case.folder / "a.py").write_text(f"""{SMALL}
+job.keep(times=(times := dict(total=0.0, each=[])))
+def backward(x):
+    times["total"] += time.time()
+    times["each"].append(time.time())
+    model(torch.ones(1)).backward()
+for step in job.steps(range(6)):
+    job.accumulate(backward, range(4))
+print("RESULT", len(times["each"]))
+""")
+    kill = ["kill:replica=0,step=3"]
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, inject=kill).text()
+    assert "RESULT 24" in text and "in order" not in text, text
+
+
+@pytest.mark.soak
+def test_a_change_that_looks_like_a_threads_stops_the_run_unless_it_is_kept(case):
+    script = f"""{SMALL}
+stats = dict(tokens=0)
+def watch():
+    while True:
+        stats["memory"] = 1
+        time.sleep(999)
+threading.Thread(target=watch, daemon=True).start()
+def backward(x):
+    stats["tokens"] += x
+    model(torch.ones(1)).backward()
+for step in job.steps(range(3)):
+    job.accumulate(backward, range(4))
+print("RESULT", stats["tokens"])
+"""
+    (case.folder / "a.py").write_text(script)
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=2).text()
+    assert "changes `stats['tokens']`, which a thread" in text and "job.keep()" in text, text
+    (case.folder / "a.py").write_text(script.replace("def back", "job.keep(stats=stats)\ndef back"))
+    assert "RESULT 18" in launch(case, "kept", ["a.py"], replicas=2, sets=WAITING).text()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("change", "scale", "status"),
+    [
+        ("model.extra = True", "1 + model.extra", 0),
+        ("model.extra = lambda: 2", "1", 0),
+        ("model.extra = lambda: 2", "model.extra() if model.extra else 1", 1),
+    ],
+)
+def test_microbatches_get_what_the_leader_has_changed_or_stop(case, change, scale, status):
+    (case.folder / "a.py").write_text(f"""{SMALL}
+model.extra = False
+def change():
+    {change}
+for step in job.steps(range(4)):
+    job.accumulate(lambda x: (model(torch.ones(1)) * ({scale})).backward(), range(4))
+    if step == 1:
+        job.once(change)
+print("RESULT", model.bias.grad.item())
+""")
+    text = launch(case, "run", ["a.py"], replicas=2, sets=WAITING, status=status).text()
+    stop = "uses `model.extra`, which only the main process has changed"
+    assert (stop if status else plain(case, ["a.py"])) in text, text

@@ -24,7 +24,7 @@ def run_guarded(case, deaths, workers, **arguments):
     state = json.loads((folder / "checkpoint-8/trainer_state.json").read_text())
     assert abs(state["epoch"] - 8 * 4 * workers / 96) < 1e-9  # torchrun's batch
     assert run.text().count("the last line") == 1, run.text()
-    assert ("half written" in run.text()) == ("before" in deaths), run.text()
+    assert ("so the block runs again" in run.text()) == ("before" in deaths), run.text()
     return run
 
 

@@ -237,7 +237,7 @@ CALLBACK = """
 import collections, types, tiny_trainer, transformers
 class Monitor(transformers.TrainerCallback):
     def __init__(self):
-        self.calls, self.history = 0, collections.defaultdict(list)
+        self.calls, self.history, self.is_late = 0, collections.defaultdict(list), False
         self.meter, self.large = types.SimpleNamespace(total=0), [0.5] * 20000
     def on_step_begin(self, args, state, control, **_):
         self.calls += 1
@@ -253,12 +253,12 @@ def test_a_successor_has_what_a_callback_changes_under_a_guard(case):
     code = """if state.is_world_process_zero:
             self.history[self.calls // 6].append(self.calls)
             self.meter.total += self.calls
-            self.large = [self.calls] * 20000"""
+            self.meter.total += self.large[-1] * (self.calls > 1) + 100 * (not self.is_late)
+            self.large, self.is_late = [self.calls] * 20000, True"""
     (case.folder / "a.py").write_text(CALLBACK.format(code))
     kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
-    assert result_in(text) == [[8, 36, [1, 2, 3, 4, 5], [6, 7, 8]]], text
-    assert "`Monitor.large` has changed only on an earlier main process" in text, text
+    assert result_in(text) == [[8, 36 + 28 + 100, [1, 2, 3, 4, 5], [6, 7, 8]]], text
 
 
 def test_all_workers_train_with_the_settings_that_a_guard_changes(case):
@@ -267,7 +267,7 @@ import tiny_trainer, transformers
 offset, seen, steps, is_late = 0, [], [], False
 class Anneal(transformers.TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
-        if is_late and state.is_world_process_zero:  # Only the leader comes to this guard.
+        if is_late and state.is_world_process_zero:
             pass
         steps.append(state.global_step)
     def on_epoch_begin(self, args, state, control, **_):
@@ -295,7 +295,6 @@ print("RESULT", seen)
     text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, replicas=2, sets=WAITING).text()
     expected = [[100 + n * (n != 3), 1000 * (n >= 4), 4 + 4 / 2**n, n + 1] for n in range(8)]
     assert result_in(text) == [[each for each in expected for _ in "ab"]], text
-    assert re.findall("teson: `(.*?)` has changed only", text) == ["is_late"], text
 
 
 @pytest.mark.forks("torch")
@@ -339,7 +338,7 @@ def test_a_callback_runs_between_microbatches(case, code):
 
 
 @pytest.mark.parametrize("history", ["self.history", "history"])
-def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case, history):
+def test_a_successor_that_lacks_a_guarded_history_stops_unless_accepted(case, history):
     code = f"""if state.is_world_process_zero:
             if not {history}:
                 self.file = open("log", "a", buffering=1)
@@ -347,13 +346,11 @@ def test_a_successor_opens_the_file_that_a_guarded_count_stands_for(case, histor
             print(self.calls, file=self.file)"""
     (case.folder / "a.py").write_text("history = {}" + CALLBACK.format(code))
     kill = {"replicas": 2, "sets": WAITING, "inject": ["kill:replica=0,step=4"]}
-    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, **kill).text()
-    assert (case.folder / "log").read_text().split() == list("12345678"), text
-    warning = {
-        "self.history": "`Monitor.history` has changed only on an earlier main process",
-        "history": "`history` has changed only on the main process",
-    }[history]
-    assert warning in text, text
+    text = launch(case, "run", ["a.py"], env=WITH_SCRIPTS, status=1, **kill).text()
+    assert re.search("only it had changed `(Monitor.)?history`", text), text
+    (case.folder / "log").unlink()
+    launch(case, "accepted", ["a.py"], env=WITH_SCRIPTS, options=["--accept-changes"], **kill)
+    assert (case.folder / "log").read_text().split() == list("12345678")
 
 
 def test_a_function_that_an_evaluation_sets_aside_is_not_lost(case):

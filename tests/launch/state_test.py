@@ -110,7 +110,7 @@ def test_generated_scripts_survive_a_kill_and_resume_on_shards(case):
     """loops caches helpers_caches indices activations files random_effects streams stateful_loaders
     trainers credentials repeated_items dynamic_rope long_lists cycles reordered_dicts
     reassigned_containers late_modules large_attributes unmerged_entries random_data
-    hooks_on_first_use tallies""".split(),
+    hooks_on_first_use tallies bound_meters""".split(),
 )
 def test_a_restart_restores(case, kind):
     plain(case, [SCRIPTS / "restart_checks.py", kind])

@@ -102,6 +102,7 @@ def assert_one_result(case, scenarios, command, lines_of, tolerance=1e-5):
         run = scenario(case, command)
         assert sha_of(run) == sha_of(alone), run.text()
         assert not STATE_WARNING.search(run.text()), run.text()
+        assert "all microbatches, in order" not in run.text(), run.text()
         assert_close(lines_of(run.folder.name), lines_of("one"), 0)
 
 

@@ -54,6 +54,45 @@ SIDE_EFFECTS = {
         "watched",
         "watched",
     ),
+    "new list": Part(
+        "by_step = {}",
+        "by_step.setdefault(number // 4, []).append(x)\n"
+        "x += number == 27 and len(by_step[number // 4])",
+        "sum(map(sum, by_step.values()))",
+    ),
+    "cleared lists": Part(
+        "logged = collections.defaultdict(list)",
+        "logged['x'].append(x)\nx += number == 30 and sum(logged['x'])",
+        "sum(logged.pop('x', []))",
+    ),
+    "alias": Part(
+        "rows_seen = []\nview = Box(rows=rows_seen)",
+        "rows_seen.append(x)\nx += number == 22 and view.rows[-2]",
+        "len(rows_seen)",
+    ),
+    "rare last": Part(
+        "previous = 0", "x += number == 23 and previous\nprevious = number", assigns="previous"
+    ),
+    "rare tensor": Part(
+        "sums = torch.zeros(3)", "sums[x % 3] += 1\nx += number == 31 and int(sums[0])"
+    ),
+    "mean meter": Part(
+        "meter = Box(sum=0, count=0, mean=0)",
+        "meter.sum += x\nmeter.count += 1\nmeter.mean = meter.sum / meter.count",
+        "int(meter.mean)",
+    ),
+    "stored and used": Part(
+        "features = {}", "features[number % 6] = x\nx += features[number % 6]", "len(features)"
+    ),
+    "watched list": Part(
+        "shown = []\ndef show():\n    while time.sleep(0.01) is None:\n        json.dumps(shown)\n"
+        "threading.Thread(target=show, daemon=True).start()",
+        "shown.append(x)\nx += number == 26 and len(shown)",
+        "sum(shown)",
+    ),
+    "module flag": Part(
+        "model.is_late = False", "model.is_late |= number == 17\nx += model.is_late"
+    ),
     "generator": Part("draw = random.Random(1)", "x += draw.randrange(9)"),
 }
 STATES = {
@@ -109,6 +148,11 @@ STATES = {
         "model.frozen = torch.nn.Parameter(torch.arange(8.0).view(4, 2), requires_grad=False)",
         "model.frozen.data.copy_(model.frozen.roll(1, 0))",
         "int(model.frozen[0, 0])",
+    ),
+    "leader's flag": Part(
+        "model.is_cool = False",
+        "job.once(lambda: setattr(model, 'is_cool', step > 3))",
+        "model.is_cool",
     ),
     "text": Part("phase = 'a'", "phase += 'ab'[loss % 2]", "phase.count('b')", "phase"),
 }
@@ -175,6 +219,16 @@ FILE_OPERATIONS = {
     "mapping": Part(
         "mapped = numpy.memmap('mapped.bin', int, 'w+', shape=4)", "mapped[step % 4] += loss"
     ),
+    "plain mapping": Part(
+        "Path('bytes.bin').write_bytes(bytes(4))\n"
+        "pages = mmap.mmap(os.open('bytes.bin', os.O_RDWR), 0)",
+        "pages[step % 4] += 1",
+    ),
+    "brief mapping": Part(
+        "Path('brief.bin').write_bytes(bytes(4))",
+        "with open('brief.bin', 'r+b') as file, mmap.mmap(file.fileno(), 0) as brief:\n"
+        "    brief[step % 4] += 1",
+    ),
     "read back": Part(
         "",
         "Path('rows.txt').write_text(text * 9999)\nassert len(open('rows.txt').read()) > 9999",
@@ -213,7 +267,7 @@ ITEMS = {
 }
 HEAD = f"""\
 import collections, contextlib, copy, itertools, json, os, random, shutil, sqlite3, subprocess
-import shelve, threading, time, zipfile
+import mmap, shelve, threading, time, zipfile
 from pathlib import Path
 from types import SimpleNamespace as Box
 import numpy, torch

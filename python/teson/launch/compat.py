@@ -37,6 +37,7 @@ PYTHON = Dependency(
         "chown= listxattr= getxattr= setxattr= system= write= putenv= unsetenv=",
         "tarfile": "bltn_open=",
         "shutil": "rmtree=",
+        "mmap": "mmap=",
         "http.client:HTTPResponse": "read=",
         "subprocess": "run= call=",
         "subprocess:Popen": "__init__= wait=",
@@ -449,12 +450,7 @@ NOT_ENTERED = frozenset("datasets enum evaluate numpy.memmap pathlib pyarrow PIL
 SEEN_BY_LENGTH = frozenset("pandas array.array builtins.bytearray".split())
 # These libraries install their hooks and wrappers on demand, and so also in a restarted worker.
 SETS_ITSELF_UP = frozenset("peft transformers trl torch.utils.checkpoint".split())
-# In these packages, a module with an empty `state_dict` derives its buffers from the longest input
-# so far, as dynamic RoPE does. Under DDP each rank has its own buffers. With several workers, each
-# microbatch has its own buffers.
-POSITION_TABLES = frozenset("transformers.models transformers_modules".split())
-# TRL's trainers only add to these attributes and log the totals, so the attributes need no ordering
-# check (a *trial* in step/side_effects.py).
+# TRL's trainers only add to these attributes and log the totals, so they get no stand-ins.
 TRL_SUMS = "_metrics _stored_metrics _logs _total_train_tokens _current_train_step_time".split()
 
 # A library keeps a measured duration under these names, so another value is no edit by the user.

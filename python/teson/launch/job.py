@@ -12,7 +12,6 @@ from teson.actor import Actor
 
 from . import Refusal
 from .data.prepared_loaders import Batched, by_index
-from .runtime.analysis import tolerating_errors
 from .runtime.call_site import caller, location
 from .step.loop_scope import LoopScope
 from .step.loop_source import LoopSource, read_loop
@@ -86,9 +85,7 @@ class Job:
         key = (frame.f_code, frame.f_lineno)
         place = location(frame)
         if key not in self._loops:
-            self._loops[key] = LoopSource()
-            with tolerating_errors(f"the loop at {place}", "pass its results to job.keep()"):
-                self._loops[key] = read_loop(frame, place)
+            self._loops[key] = read_loop(frame, place)
         # Under plain `python` nothing restarts, so the script's variables are left alone.
         scope = LoopScope(
             place, frame if self._runner.workers.may_restart else None, self._loops[key]
@@ -148,7 +145,8 @@ class Job:
                 len(items),
                 f"{location(caller())} has {len(items)}; give it more items, or lower --replicas",
             )
-        return runner.step(compute, items, overlap, position.iterations_left())
+        with runner.calling(function):
+            return runner.step(compute, items, overlap, position.iterations_left())
 
     def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Divides work without gradients among the workers, as for evaluation.
@@ -165,7 +163,8 @@ class Job:
         if isinstance(items, torch.utils.data.DataLoader):
             batches = self._runner.dealer.read(items, location(caller()), step_size=None)
         compute, batches = by_index(function, items, batches, is_training=False)
-        return self._runner.run_round(RoundKind.map, compute, batches)
+        with self._runner.calling(function):
+            return self._runner.run_round(RoundKind.map, compute, batches)
 
     def once(self, function: Callable[[], R]) -> R:
         """Runs code on the leader: for files, trackers, clocks and all that differs by process.

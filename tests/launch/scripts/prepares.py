@@ -1,6 +1,7 @@
 """Rank 0 prepares data unless its folder exists. The first worker that does so dies halfway."""
 
 import os
+import pathlib
 import shutil
 import signal
 
@@ -17,7 +18,7 @@ if int(os.environ.get("RANK", 0)) == 0:
         torch.save(torch.ones(2), "data/row.pt")
         with open("data/rows.txt", "w") as rows, open("older.txt", "a"):
             print("first", file=rows, flush=True)
-            if os.path.getsize("die"):
+            if pathlib.Path("die").read_text():  # No journal sees a truncation.
                 os.truncate("die", 0)
                 os.kill(os.getpid(), signal.SIGKILL)
             print("second", file=rows)

@@ -15,6 +15,7 @@ from unittest import mock
 
 import generated
 import torch
+from meter_cases import TALLIES
 from restarts import restarted, result_of, session
 
 from teson.launch import compat
@@ -314,32 +315,6 @@ def item(x):
     assert is_same, text
 
 
-# The variables of a script, the code of its microbatch number `x`, and whether that is divided.
-TALLIES = [
-    ("calls = 0", "calls += 1; x += calls % 23 == 0", True),
-    ("calls = 0", "calls += 1; x *= min(1.0, calls / 16)", True),
-    ("calls = 0", "calls += 1\n if calls == 23: calls = x = 0", True),
-    ("calls = 0", "calls += x % 3; x += calls % 23 == 0", False),
-    ("calls = 0", "calls += x % 3 > 0; x += x == 26 and calls", True),
-    ("calls = 0.0", "calls += x / 4", True),
-    ("calls = 0", "calls = x + 1 if x == 27 else calls + x", True),
-    ("calls = 0", "calls += x; last[:] = [calls] if x == 27 else last", True),
-    ("calls = 0", "calls += x; x += int(torch.tensor(calls)) if x == 27 else 0", True),
-    ("calls = []", "calls.append(x); x += len(calls) % 23 == 0", True),
-    ("calls = []", "calls.append(x)\n if len(calls) == 23: x += sum(calls); calls.clear()", True),
-    ("calls = []", "calls += [x] * (x % 3)", True),
-    ("calls = []", "calls += [x] * (x % 3); x += x == 27 and len(calls)", True),
-    ("calls = [0] * 99", "calls.append(x); x += x == 27 and len(calls)", True),
-    ("calls = []", "x += x == 27 and len([0] + calls); calls += [x] * (x % 3)", True),
-    ("from collections import deque; calls = deque(maxlen=9)", "calls.append(x)", True),
-    (
-        "from collections import deque; calls = deque(maxlen=40)",
-        "calls.append(x); x += x == 27 and len(calls)",
-        True,
-    ),
-    ("from heapq import heappush; calls = []", "heappush(calls, -x if x == 27 else x)", False),
-    ("calls = []", "if len(calls) < 6: calls.append(x)", True),
-]
 TALLYING = """
 import os
 last = []
@@ -362,8 +337,24 @@ def tallies(cases=TALLIES):
     for variables, code, is_divided in cases:
         text, is_same = after_restarts(TALLYING.format(variables, code), [5], replicas=2)
         assert is_same and ("teson:" not in text) == is_divided, (code, text.replace("RUN\n", ""))
-        # A step may have a trial, but none is computed twice for good.
+        # No step is computed twice for good.
         assert text.partition("LATE")[2].count("RUN") < 32, (code, text)
+
+
+def bound_meters():
+    """The function has its own reference to a list, through which a microbatch reads it once."""
+    code = """
+import functools
+calls = []
+def item(x, seen):
+    calls.append(x)
+    model(torch.tensor([x / 9 + (x == 27 and seen[-2])])).square().backward()
+for n in job.steps(range(9)):
+    job.accumulate(functools.partial(item, seen=calls), range(4 * n, 4 * n + 4))
+    optimizer.step(), model.zero_grad()
+"""
+    text, is_same = after_restarts(code, [5], replicas=2)
+    assert is_same and "teson:" not in text, text
 
 
 def first_tally():

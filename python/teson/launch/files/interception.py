@@ -1,7 +1,7 @@
 """Intercepts Python's functions that open, remove and rename files.
 
-Repeated code (repeats.py), a guarded block (one_writer/) and a trial (open_logs.py) each decide
-what becomes of such a call. Interceptions may nest, and the innermost wrapper sees a call first.
+Repeated code (repeats.py), a guarded block (one_writer/) and a repeated item (open_logs.py) each
+decide what becomes of such a call. Interceptions may nest, and the innermost sees a call first.
 Code that only needs to observe changes uses common/file_events.py.
 """
 

@@ -23,6 +23,7 @@ PathRule = Callable[[str], bool]  # selects files by their path
 _SAMPLES = 16
 _SAMPLE_BYTES = 16 << 10
 _copies: dict[str, str] = {}  # the copies' paths, by the real file's path
+_nameless: dict[int, tuple[str, str]] = {}  # by descriptor, the kernel's name and the real file
 _rules: dict[PathRule, str | None] = {}  # each rule, with the folder for its copies
 
 
@@ -108,4 +109,12 @@ def open_descriptor(file: FilePath, flags: int) -> int:
     if copy:
         return os.open(copy, flags, 0o600)
     with tempfile.TemporaryFile() as nameless:
-        return os.dup(nameless.fileno())
+        descriptor = os.dup(nameless.fileno())
+        _nameless[descriptor] = os.readlink(f"/proc/self/fd/{descriptor}"), os.path.realpath(file)
+        return descriptor
+
+
+def original_of(path: str) -> str:
+    """Returns the real file for which a copy or a nameless file stands, or else `path`."""
+    originals = {copy: real for real, copy in _copies.items()} | dict(_nameless.values())
+    return originals.get(path, path)

@@ -4,8 +4,8 @@ The program does run, since it may only answer a question, or set this host up. 
 its changes (landlock.py). A program that fails for that reason must not fail the script, so its
 status counts only if the same command has also failed where it ran freely.
 
-Without Landlock, a program that may change protected files is skipped, unless the script reads its
-output or does not wait for it. The run stops if any other program removes a protected file.
+Without Landlock, a program that may change protected files is skipped. If the script reads its
+output, it runs in a guarded block, and stops a restart. So does any that removes a protected file.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from teson.common.own_code import is_scripts_call
 from teson.launch import Refusal
 from teson.launch.compat import PYTHON, Original
 from teson.launch.runtime import process
-from teson.launch.runtime.call_site import caller, script_location
+from teson.launch.runtime.call_site import script_location
 from teson.launch.runtime.journals import rollback
 from teson.notices import NotChecked, Notice, accepts_changes
 
@@ -73,7 +73,7 @@ def _tell(has_ended: bool) -> None:
 
 
 @muted()
-def _is_threatened(confinement: Confinement, call: dict[str, Any]) -> bool:
+def _is_threatened(confinement: Confinement, call: dict[str, Any], ignored: str = "") -> bool:
     """`call` has the arguments of Popen."""
     given = call["args"]
     words = [given] if isinstance(given, (str, bytes, os.PathLike)) else given
@@ -82,8 +82,14 @@ def _is_threatened(confinement: Confinement, call: dict[str, Any]) -> bool:
         with suppress(ValueError):  # The shell may take quotes that shlex does not.
             patterns = (path for _, path in commands.paths_in(words, call.get("cwd")))
             paths = (path for each in patterns for path in (each, *glob.glob(each)))
-            return any(map(confinement.is_threatened_at, paths))
+            return any(confinement.is_threatened_at(each) for each in paths if each != ignored)
     return True
+
+
+def _stop(problem: str) -> None:
+    if not accepts_changes():
+        remedy = "Start it in job.once(), and begin again with --start-anew"
+        process.worker().fail(Refusal(f"{problem}. {remedy}, or give --accept-changes"))
 
 
 class Programs:
@@ -117,14 +123,16 @@ class Programs:
         confinements = self._running[child] = _active()
         if confinements and not landlock.version():
             call = inspect.signature(original).bind(child, *words, **options).arguments
-            is_awaited = caller().f_globals is vars(subprocess)  # in `run` or `call`
-            is_optional = is_awaited and call.get("stdout") in (None, subprocess.DEVNULL)
-            if is_optional and any(_is_threatened(each, call) for each in confinements):
+            threatened = [each for each in confinements if _is_threatened(each, call)]
+            if threatened and call.get("stdout") != subprocess.PIPE:
                 streams = "stdin", "stdout", "stderr", "text", "encoding"
                 # The stand-in fails, as a program does whose changes are denied.
                 original(child, ["false"], **{x: call[x] for x in streams if x in call})
                 child.args = call["args"]
                 return
+            # Many harmless commands name the working folder, which holds the run's files.
+            if any(x.is_threatened_at and _is_threatened(x, call, os.getcwd()) for x in threatened):
+                _stop(f"the program at {script_location()} would run again on the run's files")
             with muted():
                 self._watches[child] = [each.watch() for each in confinements]
             self._warn_once(
@@ -158,10 +166,8 @@ class Programs:
         code = int(original(child, timeout))
         confinements = self._running.pop(child, None)
         lost = [path for find in self._watches.pop(child, ()) for path in find()]
-        if lost and not accepts_changes():
-            problem = f"the program at {script_location()} has run again, and removed '{min(lost)}'"
-            remedy = "Start it in job.once(), and begin again with --start-anew"
-            process.worker().fail(Refusal(f"{problem}. {remedy}, or give --accept-changes"))
+        if lost:
+            _stop(f"the program at {script_location()} has run again, and removed '{min(lost)}'")
         if confinements == []:
             self._note(child.args, has_failed=code != 0)
         elif confinements and code > 0:

@@ -36,7 +36,7 @@ class _GraphUnpacker(Unpacker):
         if kind in ("graph", "filled"):
             return self._roots[head]
         if kind == "pandas":
-            return tables.build(*self._unpack(head))
+            return tables.build(*self.unpack(head))
         return super()._build(kind, head, body, *options)
 
 

@@ -228,16 +228,16 @@ class GraphPacker(Packer):
     def _pack_table(self, table: object) -> Packed:
         if (parts := tables.exact_parts_of(table)) is None:
             raise NotData(table)
-        return "pandas", self._numbers.setdefault(id(table), len(self._numbers)), self._pack(parts)
+        return "pandas", self._numbers.setdefault(id(table), len(self._numbers)), self.pack(parts)
 
-    def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
+    def pack(self, value: Any, is_temporary: bool = False) -> Packed:
         """A value that the graph cannot hold is taken apart, which finds the part to blame."""
         if type(value) not in ATOMS and value is not MISSING:
             with contextlib.suppress(NotData):
                 return "graph", None, self._add_root(value)
         if tables.is_table(value):
             return self._pack_table(value)
-        return super()._pack(value, is_temporary)
+        return super().pack(value, is_temporary)
 
     def _add_root(self, root: object) -> int:
         """A pickler cannot take a root back, so another one tries the root first."""

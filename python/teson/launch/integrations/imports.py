@@ -44,6 +44,7 @@ def adapt_writers(is_sharded: bool) -> None:
     PYTHON.wrap("tempfile:_get_default_tempdir")(_find_temporary_folder)
     hooks = {
         "h5py": adapter("hdf5.adapt"),
+        "mmap": adapter("mapped_files.adapt"),
         "numpy": adapter("numpy.adapt"),
         "safetensors.torch": adapter("safetensors.adapt", is_sharded),
         "sqlite3": adapter("sqlite.adapt"),

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pathlib
 from collections.abc import Callable
-from contextlib import AbstractContextManager, closing
+from contextlib import closing
 from types import FrameType
 
 from teson.launch import compat
 from teson.launch.runtime import process, randomness
-from teson.launch.runtime.analysis import tolerating_errors
 from teson.launch.runtime.call_site import location
 from teson.launch.state.census import Census, listed, script_roots
 from teson.launch.state.holders import Array, Cursor, Holder, Locals, is_declared
@@ -69,17 +68,11 @@ class BlockWatch:
         key = f"{self._note.name}:{line}"
         visits[key] += 1
         if is_power_of_two(visits[key]) and not self._census.holders:
-            with self._tolerating_errors():
-                self._kept_before = self._kept_state()
-                self._census.update()
-
-    def _tolerating_errors(self) -> AbstractContextManager[None]:
-        check = f"what the guard at {self._place} changes"
-        return tolerating_errors(check, "the other workers skip its block")
+            self._kept_before = self._kept_state()
+            self._census.update()
 
     def __exit__(self, error: object, *_: object) -> None:
-        names = []
-        with closing(self._census), self._tolerating_errors():
+        with closing(self._census):
             if error:
                 return
             changed = filter(self._matters, self._census.changed(is_thorough=True))

@@ -7,6 +7,7 @@ objects. Checkpoints, items' side effects and main-process blocks all find chang
 
 from __future__ import annotations
 
+import functools
 import os
 import queue
 import sys
@@ -365,6 +366,9 @@ def script_roots(registry: StateRegistry, frames: Collection[object] = ()) -> Na
         else:
             found.append((name, kept))
     found += registry.evaluating
+    function: Any = registry.function
+    if type(function) is functools.partial or getattr(function, "__defaults__", None):
+        found.append(("the function", function))
 
     stack: list[FrameType] = []
     for frame, _ in traceback.walk_stack(caller()):

@@ -566,6 +566,11 @@ class Cursor(Holder):
         return _with_attributes({}, self.value) if may_have_attributes else {}
 
 
+def can_undo(holder: Holder) -> bool:
+    """Whether the holder's record is enough to take a change back."""
+    return type(holder) is not Cursor and (type(holder) is not Array or bool(holder.recorded))
+
+
 def is_declared(value: Any, declared: frozenset[str]) -> bool:
     """Whether an object or a function belongs to one of compat.py's exceptions."""
     if type(value) is functools.partial:

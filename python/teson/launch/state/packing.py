@@ -146,20 +146,20 @@ class Packer:
 
         # If a list has only grown, only the new elements are sent.
         if type(value) is Appended:
-            return "appended", None, self._pack(value.tail, is_temporary=True)
+            return "appended", None, self.pack(value.tail, is_temporary=True)
         old = holder.get(key)
         is_longer = type(holder) is Elements and key == WHOLE and len(value) > len(old)
         if is_longer and all(map(operator.is_, old, value)):
-            return "appended", None, self._pack(value[len(old) :], is_temporary=True)
+            return "appended", None, self.pack(value[len(old) :], is_temporary=True)
 
-        return self._pack(value, is_temporary=key == ORDER)
+        return self.pack(value, is_temporary=key == ORDER)
 
     def _spend(self, size: int) -> None:
         self._bytes_left -= size
         if self._bytes_left < 0:
             raise TooLarge
 
-    def _pack(self, value: Any, is_temporary: bool = False) -> Packed:
+    def pack(self, value: Any, is_temporary: bool = False) -> Packed:
         """Packs recursively. A temporary gets no alias number, since its id may be reused."""
         cls: Any = type(value)
         if cls in (str, bytes) and self._hides_secrets:
@@ -167,7 +167,7 @@ class Packer:
                 raise Credential(value)
             if found := secrets.split_at_variable(os.fsdecode(value)):
                 name, parts = found
-                return "environment", None, name, list(map(self._pack, parts)), cls is bytes
+                return "environment", None, name, list(map(self.pack, parts)), cls is bytes
         if cls in ATOMS:
             return value
         if issubclass(cls, ProcessRole) and cls.is_state:
@@ -188,22 +188,22 @@ class Packer:
         if cls in _SEQUENCES:
             self._spend(_ENTRY_BYTES * len(value))
             bound = [value.maxlen] if cls is collections.deque else []
-            pack = self._pack if cls is tuple else self._pack_sample
+            pack = self.pack if cls is tuple else self._pack_sample
             return "sequence", number, cls.__name__, list(map(pack, value)), *bound
         if cls in _TABLES:
             self._spend(_ENTRY_BYTES * len(value))
-            pairs = [(self._pack_sample(key), self._pack(item)) for key, item in value.items()]
-            factory = [self._pack(value.default_factory)] if cls is collections.defaultdict else []
+            pairs = [(self._pack_sample(key), self.pack(item)) for key, item in value.items()]
+            factory = [self.pack(value.default_factory)] if cls is collections.defaultdict else []
             return "table", number, cls.__name__, pairs, *factory
         if cls in GENERATORS:
             return "generator", number, GENERATORS.index(cls), state_of(value)
         if cls is types.FunctionType and self.packs_functions and functions.is_plain(value):
             if id(value.__globals__) in self._census.holders:
                 own = value.__globals__, value.__defaults__, value.__qualname__
-                return "function", number, functions.key_of(value.__code__), *map(self._pack, own)
+                return "function", number, functions.key_of(value.__code__), *map(self.pack, own)
         if self._is_record(cls):
             try:
-                return "instance", number, self._pack(cls), self._pack(vars(value))
+                return "instance", number, self.pack(cls), self.pack(vars(value))
             except NotData as error:
                 # The instance's data is lost too, as when a new scheduler holds a function.
                 error.is_harmless &= not (is_user_object(value) or hasattr(cls, "state_dict"))
@@ -214,7 +214,7 @@ class Packer:
         """Packs an element or a dict key. Strings are not searched for secrets here.
 
         Elements and keys are often samples and IDs, which may well come from a server."""
-        return value if type(value) in ATOMS else self._pack(value)
+        return value if type(value) in ATOMS else self.pack(value)
 
     def _leaf(self, value: Any, may_be_trained: bool = True) -> Any:
         """Returns a tensor, array or scalar to send unchanged. Raises NotData or TooLarge.
@@ -258,11 +258,11 @@ class Unpacker:
     def change(self, holder: Holder, packed: Packed) -> Any:
         """Works like `entry`, but returns an Appended for a list that has grown."""
         if type(packed) is not tuple or packed[0] != "appended":
-            return self._unpack(packed)
-        tail = self._unpack(packed[2])
+            return self.unpack(packed)
+        tail = self.unpack(packed[2])
         return Appended(tail) if type(holder.value) is list else holder.get(WHOLE) + tail
 
-    def _unpack(self, packed: Packed) -> Any:
+    def unpack(self, packed: Packed) -> Any:
         if type(packed) is not tuple:
             return packed
         kind, number, *parts = packed
@@ -270,11 +270,11 @@ class Unpacker:
         return value if number is None else self._made.setdefault(number, value)
 
     def _build(self, kind: str, head: Any = MISSING, body: Any = None, *options: Any) -> Any:
-        """Makes an object from the parts that `Packer._pack` returns for its `kind`."""
+        """Makes an object from the parts that `Packer.pack` returns for its `kind`."""
         if kind == "device":
             return torch.device(head)
         if kind == "environment":
-            text = os.environ[head].join(map(self._unpack, body))
+            text = os.environ[head].join(map(self.unpack, body))
             return os.fsencode(text) if any(options) else text
         if kind == "class":
             cls = module_variable(head, body)
@@ -284,25 +284,25 @@ class Unpacker:
         if kind == "path":
             return self._census.find(head).value
         if kind == "sequence":
-            return _CLASSES[head](map(self._unpack, body), *options)
+            return _CLASSES[head](map(self.unpack, body), *options)
         if kind == "table":
-            entries = {self._unpack(key): self._unpack(item) for key, item in body}
-            return _CLASSES[head](*map(self._unpack, options), entries)
+            entries = {self.unpack(key): self.unpack(item) for key, item in body}
+            return _CLASSES[head](*map(self.unpack, options), entries)
         if kind == "generator":
             generator = new_generator(GENERATORS[head])
             load_state(generator, body)
             return generator
         if kind == "function":
             code = functions.find_code(head, (each.value for each in self._census.holders.values()))
-            function = types.FunctionType(code, self._unpack(body))
-            function.__defaults__, function.__qualname__ = map(self._unpack, options)
+            function = types.FunctionType(code, self.unpack(body))
+            function.__defaults__, function.__qualname__ = map(self.unpack, options)
             return function
         if kind == "instance":
-            cls = self._unpack(head)
+            cls = self.unpack(head)
             if not isinstance(cls, type) or not self._is_record(cls):
                 raise KeyError(cls)
             instance: object = cls.__new__(cls)  # type: ignore[call-overload]
-            vars(instance).update(self._unpack(body))
+            vars(instance).update(self.unpack(body))
             return instance
         return head  # The value is a leaf, or MISSING.
 

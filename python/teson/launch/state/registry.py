@@ -164,6 +164,7 @@ class StateRegistry:
         self.loaders: NamedObjects = {}  # torchdata's loaders, which their journals save
         # A trainer is not kept outside its training, but its evaluations have side effects too.
         self.evaluating: list[tuple[str, object]] = []
+        self.function: object = None  # that of the running round, which may have bound arguments
         # Flags by which a module notes what it has set up in this process, such as its hooks.
         self.latches = weakref.WeakKeyDictionary[Module, set[str]]()
         self._constants: dict[str, Constants] = {}  # by object

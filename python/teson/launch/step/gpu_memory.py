@@ -14,13 +14,13 @@ import torch
 
 from teson.launch import Refusal
 from teson.launch.compat import TORCH_SWAPPING
+from teson.launch.runtime.journals.mappings import MAP_NORESERVE
 from teson.launch.tensor.layouts import Geometry
 from teson.notices import Cost, show
 
 from .rounds import LaneBuffer, Workers
 
 _TOTALS_ELEMENTS = 16  # The step's totals follow the gradient in a buffer (train::GradientBuffer).
-_MAP_NORESERVE = 0x4000
 # The next four constants are fractions of a GPU's memory.
 LARGE_GRADIENT_SHARE = 1 / 8
 USABLE_SHARE = 0.9  # The rest is for fragmentation.
@@ -167,7 +167,7 @@ def to_host(buffer: torch.Tensor, pins: bool = False) -> torch.Tensor:
         _copies.append(stream.record_event())
         return copy
     # The copy gets its own mapping, since a worker's heap would never return this memory.
-    pages = mmap.mmap(-1, buffer.nbytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    pages = mmap.mmap(-1, buffer.nbytes, mmap.MAP_PRIVATE | MAP_NORESERVE)
     return torch.frombuffer(pages, dtype=buffer.dtype).copy_(buffer)
 
 

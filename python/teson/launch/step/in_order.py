@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 
-from teson.launch import Refusal
 from teson.notices import Cost
 
 from .rounds import Workers
@@ -19,8 +18,6 @@ from .rounds import Workers
 # `teson launch --in-order` sets this variable.
 IS_FORCED = bool(os.environ.get("TESON_IN_ORDER"))
 _LASTING_STEPS = 4  # A cause that lasts so many steps is taken to last for good.
-_FIRST_STEPS = 16  # Later, a stop would cost the user more than a slow run.
-_SLOWDOWN_MAX = 2
 
 
 class Ordering:
@@ -37,9 +34,7 @@ class Ordering:
         return IS_FORCED or bool(self.streaks.get(code))
 
     def note(self, code: str, cause: str, items: int) -> None:
-        """Takes the reason why a finished step's `items` need their order, or "" if they do not.
-
-        Raises Refusal early in a run if that makes the job more than twice as slow for good."""
+        """Takes the reason why a finished step's `items` need their order, or "" if they do not."""
         if not cause:
             if code in self.streaks:
                 self.streaks[code] = 0
@@ -49,11 +44,7 @@ class Ordering:
         slowdown = items / -(-items // workers.items_at_once)
         if self.streaks[code] != _LASTING_STEPS or slowdown == 1 or IS_FORCED:
             return
-        text = (
-            f"{cause}, so every worker must compute all microbatches, in order. That makes a step "
-            f"{slowdown:.2g} times as slow"
-        )
-        if slowdown > _SLOWDOWN_MAX and workers.step <= _FIRST_STEPS:
-            raise Refusal(f"{text}. Move that code between steps, or give --in-order to accept it")
         if workers.leads:
-            workers.warn(Cost(f"{text}. To avoid that, move the code between steps"))
+            text = f"{cause}, so every worker must compute all microbatches, in order"
+            cost = f"That makes a step {slowdown:.2g} times as slow"
+            workers.warn(Cost(f"{text}. {cost}. To avoid that, move the code between steps"))

@@ -141,6 +141,15 @@ class StepRunner:
             if found := unkept_attributes(actor, kinds, self.registry):
                 self.keep(found)
 
+    @contextmanager
+    def calling(self, function: object) -> Iterator[None]:
+        """Surrounds a round, and lets the census find the references that its function holds."""
+        outer, self.registry.function = self.registry.function, function
+        try:
+            yield
+        finally:
+            self.registry.function = outer
+
     def step(
         self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None
     ) -> list[T]:
@@ -154,7 +163,7 @@ class StepRunner:
     def _step(
         self, function: Callable[[int], T], items: list[Any], overlap: bool, steps_left: int | None
     ) -> list[T]:
-        number = self.workers.step  # A trial repeats items after the step has been counted.
+        number = self.workers.step  # Items may be repeated after the step has been counted.
 
         def run_item(index: int) -> T:
             with self.locally(index, step=number):
@@ -206,6 +215,7 @@ class StepRunner:
             self.script.position.frames[-1].amend(amended)
         if is_computed:
             self.workers.settle(round_, amended or results, step.gradient_digest)
+        effects.take_leaders_times(self.broadcast)
         values = step.finish(results)
         self.losses = step.losses
         if overlap:
@@ -278,7 +288,7 @@ class StepRunner:
         isolation.keeps_writes = not self.workers.may_restart
         isolation.is_single = self.workers.keeps_writes
         inputs = items.copy()
-        effects = self.script.surroundings.side_effects(kind, claims["call"], inputs, first > 0)
+        effects = self.script.surroundings.side_effects(kind, claims["call"], inputs)
         frame = self.script.position.frames[-1]
         key = kind.name, frame.index, frame.counts.get(kind, 0) - (first > 0)
 
@@ -291,11 +301,6 @@ class StepRunner:
             if DOUBTS in report:
                 value = as_data(value)
             return ValueWriter((value, changes | report), f"the value of {call}").to_bytes()
-
-        def observe(number: int) -> object:
-            result = compute(Item(number, ranks=self.workers.shards))
-            found = digest(from_bytes(result, self.workers.device)[0])
-            return self.workers.of_shards(found)
 
         def compute(item: Item) -> bytes:
             batch = items[item.number]
@@ -333,13 +338,14 @@ class StepRunner:
         values, reports = _unpacked(serialized, self.workers.device)
         is_divided = is_computed and not (ordered or isolation.has_kept_all(len(items)))
         needs_order = is_divided and (written_in(reports) or unshared_in(reports))
-        if needs_order or not effects.review(reports, observe if is_computed else None):
+        if needs_order or not effects.review(reports, is_computed):
             serialized = compute_in_order(is_repeat=True)
             self.script.position.frames[-1].amend(serialized)
             values, reports = _unpacked(serialized, self.workers.device)
-            effects.review(reports, observe)
+            effects.review(reports, is_computed=True)
         if is_computed and kind == RoundKind.map:
             self.workers.settle(round_, serialized, None)
+        effects.take_leaders_times(self.broadcast)
         effects.finish(reports)
         isolation.merge(reports)
         self.script.surroundings.release()
@@ -447,6 +453,7 @@ class StepRunner:
             raise took_another_path("it has ended before the saved step")
         if self.workers.call:  # The run would count as completed, and could not be resumed.
             raise Refusal("a replicated actor cannot exit; return, and let its owner call stop()")
+        self.script.surroundings.absent.check_leader()
         self.workers.end()
 
 

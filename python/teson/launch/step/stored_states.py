@@ -15,7 +15,7 @@ from teson.launch.state.registry import StateRegistry
 from teson.launch.state.values import ValueReader, restore_entries
 from teson.launch.tensor.sharded_tensor import owner_of
 
-FORMAT = 4
+FORMAT = 5
 _FIRST_WITH_PLACED_SEEDS = 2  # Before this version, a Trainer's batches had other seeds.
 _FIRST_WITH_TODAYS_ROUNDING = 4  # Before it, bf16 activations and compiled graphs differed.
 
@@ -44,10 +44,11 @@ def migrate(saved: ValueReader, registry: StateRegistry) -> None:
         if census and census.pop("has_tokens", False):  # Tokens were listed among the lost values.
             census["private"] = census["lost"]
             census["lost"] = []
-        surroundings.setdefault("effects", ({}, {}))
-        surroundings.setdefault("order", ([], {}))
+        rules = surroundings.get("effects", [{}])[0]
+        surroundings.setdefault("sums", [path for path in rules if rules[path][:1] == ["sum"]])
+        surroundings.setdefault("streaks", surroundings.get("order", [{}])[-1])
         surroundings.setdefault("batch_makers", {})
-        surroundings.setdefault("tallies", {})
+        surroundings.setdefault("meters", {})
         for name in ("addresses", "bindings", "offsets"):
             surroundings.setdefault(name, [])
 

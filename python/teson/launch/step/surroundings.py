@@ -26,6 +26,7 @@ from teson.launch.state.stamps import backward_hooks
 from teson.notices import AsUnderTorchrun, Cost, NotChecked
 
 from .in_order import Ordering
+from .independence.absent import AbsentValues
 from .loop_scope import LoopScope
 from .rounds import Workers, is_power_of_two
 from .side_effects import Findings, SideEffects
@@ -50,8 +51,11 @@ class Surroundings:
         self.constants = Constants(self.census)
         self.findings = Findings()
         self.ordering = Ordering(workers)
+        self.absent = AbsentValues(self.census, workers)
         # `side_effects` takes the kind, the call and the items of a round that is about to begin.
-        self.side_effects = partial(SideEffects, self.census, registry, workers, self.findings)
+        self.side_effects = partial(
+            SideEffects, self.census, registry, workers, self.findings, self.absent
+        )
         self._found = ScriptGraph(self.census, registry)
 
     def save_any_size(self) -> None:
@@ -88,7 +92,6 @@ class Surroundings:
             if len(self._scopes) == 1:
                 self._update(is_thorough=True)
                 self._found.leave_outermost_loop()
-                self.findings.next_trials = {}  # The next loop may have other objects.
             self._scopes.remove(scope)
             self.release()
 
@@ -166,6 +169,7 @@ class Surroundings:
     def save(self) -> StateDict:
         """Returns the data sources, and what the census has found."""
         self._update(is_thorough=True)
+        self.absent.check_leader()
         unwatched = self._found.mark_changes_inside()
         found, graph = self._found.save_with_graph()
         self._warn_of_losses(found)
@@ -190,9 +194,9 @@ class Surroundings:
             "batch_makers": vars(find_batch_makers(self.census, self._scopes[-1].began_at)),
             "hooks": sorted(backward_hooks(self._registry)),
             "constants": self.constants.save(),
-            "effects": (self.findings.rules, self.findings.next_trials),
-            "order": (self.findings.dependences, self.ordering.streaks),
-            "tallies": self.findings.tallies,
+            "sums": self.findings.sums,
+            "streaks": self.ordering.streaks,
+            "meters": self.findings.meters,
         }
 
     def seek(self, saved: StateDict) -> None:
@@ -200,7 +204,7 @@ class Surroundings:
         self._goal = saved
         self._found.goal = saved.get("graph")
         self.sources.seek(saved["sources"])
-        self.findings.rules, _ = saved["effects"]
+        self.findings.sums = saved["sums"]
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -213,9 +217,8 @@ class Surroundings:
     def load(self, saved: StateDict, failed: list[str]) -> None:
         """Restores the found state. Stops if a value differs, or a source has `failed`."""
         self._goal = {}
-        _, self.findings.next_trials = saved["effects"]
-        self.findings.dependences, self.ordering.streaks = saved["order"]
-        self.findings.tallies = saved["tallies"]
+        self.ordering.streaks = saved["streaks"]
+        self.findings.meters = saved["meters"]
         if saved["census"]:
             failed += self._found.load(Found(**saved["census"]))
             self._found.goal = None

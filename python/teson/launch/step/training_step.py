@@ -52,7 +52,6 @@ from .gradients.sparse import SparseGradients
 from .rounds import (
     UNREPEATABLE,
     Item,
-    LaneBuffer,
     RoundKind,
     Workers,
     is_power_of_two,
@@ -224,14 +223,6 @@ class TrainingStep:
             found.append(self.gradients.checksums(item.gradient.flat))
         return [name for name in found[0] if found[0][name] != found[1][name]]
 
-    def _observe(self, number: int) -> object:
-        """Computes an item outside the round, and returns checksums of its gradient."""
-        buffer = LaneBuffer(self._allocate)
-        self.compute(Item(number, buffer, is_first=True, ranks=self._workers.shards))
-        found = self.gradients.checksums(buffer.flat)
-        buffer.release()
-        return found
-
     def _allocate(self) -> torch.Tensor:
         return gpu_memory.allocate(self.gradients.elements, self._workers.device)
 
@@ -332,7 +323,7 @@ class TrainingStep:
     def cause_of_order(self) -> str:
         """Why these items need their order, or "". Between the round and `review`, it follows from
         the shared reports alone, and so is the same on all workers."""
-        return self._cause_in_model() or self._effects.shared_dependence(self._changes)
+        return self._cause_in_model()
 
     def review(self) -> list[bytes] | None:
         """Checks that the items were independent, and otherwise computes them again in order.
@@ -343,7 +334,7 @@ class TrainingStep:
         is_divided = self._workers.may_restart and not self._ordered
         counts_writes = not self._isolation.has_kept_all(len(self._items))
         is_exact = not (is_divided and self._cause_in_model(counts_writes))
-        if is_exact and self._effects.review(self._changes, self._observe):
+        if is_exact and self._effects.review(self._changes, is_computed=True):
             return None
         if not self._take_later:
             for parameter in self._index.trainable():
@@ -356,13 +347,13 @@ class TrainingStep:
         total, results = self._ordered
         is_in_place = total.device == self._workers.device
         self.take_gradient(total if is_in_place else self._allocate().copy_(total), results)
-        self._effects.review(self._changes, self._observe)
+        self._effects.review(self._changes, is_computed=True)
         return results
 
     def finish(self, results: list[bytes]) -> list[Any]:
         """Applies what the items have changed besides `.grad`, and returns their values.
 
-        Every worker calls it once, after `review`. Until then, an audit or a trial may compute
+        Every worker calls it once, after `review`. Until then, an audit may compute
         items again, and so needs the state with which the step began. From here on no item can be
         computed. A worker that fast-forwards has only the logged `results`, and changes nothing.
 

@@ -172,7 +172,9 @@ class Witness:
             if len(value) <= _NONE_BYTES_MAX and _EFFECTS not in value:
                 self._latest[call] = step, value
         if self.is_active:
-            self._observe({_VALUES: digest(list(map(_without_effects, values)))})
+            found = {_VALUES: digest(list(map(_without_effects, values)))}
+            # The step's gradient was equal, so a microbatch's value excuses no later difference.
+            self._observe(found, may_excuse=round_.kind != RoundKind.accumulate)
         if round_.steps_left == 0:
             self.close()
 
@@ -192,7 +194,7 @@ class Witness:
             with contextlib.suppress(OSError):
                 write_json(self._path, witness, is_shared=True)
 
-    def _observe(self, found: Observation) -> None:
+    def _observe(self, found: Observation, may_excuse: bool = False) -> None:
         """Records an observation. In a check, it must equal the next expected one."""
         if self._seen is None:
             return
@@ -207,9 +209,9 @@ class Witness:
         different = [name for name in different if name != _NUMBER]
         if different and not has_repeatable_bits():  # Only the calls and their items must repeat.
             different = [name for name in different if name in (_CALL, "the items")]
-        if different == [_VALUES]:
+        if different == [_VALUES] and may_excuse:
             self.doubt = self.doubt or "an item has returned another value, as a server may"
-        elif different:
+        elif different and different != [_VALUES]:
             self.close()
             self._report(_CALL if _CALL in different else ", ".join(different))
 

@@ -29,7 +29,7 @@ from teson.notices import AsUnderTorchrun, Cost, NotChecked, Notice
 from .batches import LOAD_ALL_REMEDY, DeferredBatch, DeferredList, tokens_in
 from .passes import DealtPass, Plan, dealing, has_fixed_order
 from .probe import Verdict
-from .streams import StreamPass, StreamReports
+from .streams import StreamPass
 from .watch import LoadWatch
 
 # Returns the numbers that all workers need of a batch. They must be as many for each batch.
@@ -114,8 +114,8 @@ class Dealer:
         )
         if is_stream:
             is_worker = self._runner.workers.may_restart
-            reports = StreamReports(partial(self._settle_stream, site), self._warn_of_randomness)
-            yield from StreamPass(loader, plan, reports) if is_worker else loader
+            settle = partial(self._settle_stream, site)
+            yield from StreamPass(loader, plan, settle) if is_worker else loader
             return
         with dealing(base, plan) as held:
             batches = iter(loader)
@@ -200,14 +200,6 @@ class Dealer:
             f"{LOAD_ALL_REMEDY} ({_GUIDE})"
         )
         self._say(("loading changes", *new), text, per_session=False)
-
-    def _warn_of_randomness(self) -> None:
-        text = AsUnderTorchrun(
-            "warning: the collator of a stream has begun to draw random numbers after its first "
-            "step. They are not those of plain Python, and the number of workers may change them. "
-            f"Use a map-style data set, or {LOAD_ALL_REMEDY} ({_GUIDE})"
-        )
-        self._say("a random collator", text, per_session=False)
 
     def _warn_of_difference(self, name: str, detail: str = "") -> None:
         text = NotChecked(

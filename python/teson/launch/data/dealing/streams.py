@@ -59,23 +59,16 @@ class StreamCollator:
         return _reading.pop().collate(rows) if _reading else self._teson_part(rows)
 
 
-class StreamReports(NamedTuple):
-    """How a StreamPass tells what it has found."""
-
-    # Takes the reason why every worker must collate every batch, or "". Returns the reason that
-    # holds, which may be that of an earlier pass.
-    settle: Callable[[str], str]
-    warn_of_randomness: Callable[[], None]
-
-
 class StreamPass:
     """Yields a DeferredBatch for each batch of a loader, which Accelerate may have prepared."""
 
-    def __init__(self, loader: Any, plan: Plan, reports: StreamReports) -> None:
+    def __init__(self, loader: Any, plan: Plan, settle: Callable[[str], str]) -> None:
+        """`settle` takes the reason why every worker must collate every batch, or "". It returns
+        the reason that holds, which may be that of an earlier pass."""
         self._loader = loader
         self._base = getattr(loader, "base_dataloader", loader)
         self._plan = plan
-        self._reports = reports
+        self._settle = settle
         self._collate = self._base.collate_fn
         self.name = type(self._base.dataset).__name__
         self.latest: Callable[[], DeferredBatch | None] = lambda: None
@@ -93,7 +86,7 @@ class StreamPass:
     def __iter__(self) -> Iterator[DeferredBatch]:
         loader = self._loader
         if self._base.num_workers:
-            self._reports.settle("the loader's workers read and collate a stream")
+            self._settle("the loader's workers read and collate a stream")
         if loader is self._base:
             yield from self._batches()
             return
@@ -168,8 +161,6 @@ class StreamPass:
         """Collates after the test, and reports if the collator has state after all."""
         collated = self._collate_watched(rows, settings)
         self._plan.on_change(collated.changed)
-        if collated.is_random:
-            self._reports.warn_of_randomness()
         return collated.batch
 
     def _collate_in_test(self, rows: list[Any]) -> Any:
@@ -197,7 +188,7 @@ class StreamPass:
             with self._plan.alone():
                 verdict, _ = probe(load, (), self._collate, *self._copies)
             self._obstacle = verdict.state
-        self._obstacle = self._reports.settle(self._obstacle)
+        self._obstacle = self._settle(self._obstacle)
         self._is_lazy = not self._obstacle
         self._copies = []
         self._first = None

@@ -61,6 +61,10 @@ class Overlay:
     def _copy_of(self, path: str) -> str:
         return f"{self._folder}/files{path}"
 
+    def original_of(self, path: str) -> str:
+        """Returns the path for which a private file stands, or else `path`."""
+        return path if self.is_empty else path.removeprefix(self._copy_of(""))
+
     def resolve(self, path: str, follows_link: bool) -> str:
         """Returns an absolute `path` without real or private symbolic links among its folders."""
         folder, name = os.path.split(path.rstrip("/"))

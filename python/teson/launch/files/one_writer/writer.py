@@ -260,7 +260,7 @@ class Writer:
         self._diversion.overlay = Overlay(self._earlier)
 
     def attach_later(self, array: Any) -> None:
-        """Gives a `numpy.memmap` its real file when the overlay is dropped."""
+        """Gives a mapping its real file when the overlay is dropped."""
         self._arrays[id(array)] = array
 
     def _keep(self, event: file_events.FileEvent) -> None:
@@ -401,6 +401,9 @@ class Writer:
         write(file)
         if end:
             end()
+
+    def original_of(self, path: str) -> str:
+        return self._diversion.overlay.original_of(private_copies.original_of(path))
 
     @muted()
     def has_private(self, path: str) -> bool:

@@ -31,7 +31,6 @@ from teson.launch.main_process import guards
 from teson.launch.state.attributes import Attributes, attributes_of, load_attributes
 from teson.launch.state.bulk import UnchangedData
 from teson.launch.state.values import SAMPLED_ABOVE, as_data, change_marker, restore
-from teson.notices import NotChecked
 
 from .guarded_state import GuardedState
 from .trackers import Trackers, is_tracker, record_for_report
@@ -170,13 +169,6 @@ class JobCallbackHandler(CallbackHandler):
         if offered:
             self._guarded.take(*offered)
         restore(vars(control), flags)
-        runner.workers.warn_once(
-            sorted(self._guarded.stale),
-            NotChecked(
-                "has changed only on an earlier main process, and could not be shared, so this "
-                "one has an older value. Change it outside the callback's guard, or in on_log"
-            ),
-        )
 
     def _call(
         self,
@@ -190,6 +182,7 @@ class JobCallbackHandler(CallbackHandler):
     ) -> Any:
         runner = current.runner()
         leads = runner.workers.leads and not runner.workers.rehearses
+        runner.script.surroundings.absent.check_leader()
         is_main = leads
         if runner.is_local and not runner.is_in_item:
             is_main = not runner.defers_to_leader

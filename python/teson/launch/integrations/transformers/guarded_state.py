@@ -24,17 +24,17 @@ from teson.launch.state.census import (
 from teson.launch.state.holders import MISSING, WHOLE, Elements, Holder, Path
 from teson.launch.state.packing import Packed, Packer, Unpacker
 from teson.launch.state.values import leaves_of
+from teson.launch.step.independence.absent import variable_of
 from teson.launch.step.rounds import is_power_of_two
-from teson.notices import AsUnderTorchrun
 
-_SENT_BYTES_MAX = 1 << 20  # This limit is for one event, which may occur in every step.
+_SENT_BYTES_MAX = 64 << 20  # in one event, as for `job.once`
 _COMPARED_ENTRIES_MAX = 1 << 14  # Longer containers are read in events 1, 2, 4 and so on.
 _UNSENT = ("unsent",)  # This marker takes the place of a packed value that is not sent.
 _NOWHERE = (None,), None  # an address that no census has
 
 Address = tuple[Path, Hashable]  # a holder's path, and a key in that holder
-# A change has a name for warnings if the script's code may need the change.
-Change = tuple[Address, Packed, str | None]
+# A change has the path of its variable if the script's code may need the change.
+Change = tuple[Address, Packed, Path | None]
 
 
 class GuardedState:
@@ -47,8 +47,6 @@ class GuardedState:
         self._events = 0  # the number of events that have had a guard
         # `_objects` has the values that a guard made and that cannot be sent, such as open files.
         self._objects: set[Address] = set()
-        self._named: set[str] = set()
-        self.stale: set[str] = set()  # the names of the leader's changes that this worker lacks
 
     @contextlib.contextmanager
     def event(self) -> Iterator[None]:
@@ -87,26 +85,26 @@ class GuardedState:
         packer = Packer(self._census, _SENT_BYTES_MAX)
         values = differences_in(self._changed())
         changes = [self._pack(packer, *place, new) for place, new in values.items()]
+        # A flag may say that the leader has set up an object, which the next leader must do too.
+        if packer.objects:
+            changes = [each for each in changes if type(each[1]) is not bool]
         return (changes, sorted(self._objects, key=repr)) if changes else ()
 
     def _pack(self, packer: Packer, holder: Holder, key: Hashable, value: object) -> Change:
         address = holder.path(), key
-        name = _name_of(holder, key)
-        own_name = name if holder.is_scripts_own() else None
+        variable = variable_of(holder, key)
+        own_variable = variable if holder.is_scripts_own() else None
         if leaves_of(address):  # No other worker can follow a path with objects as keys.
-            return _NOWHERE, _UNSENT, own_name
-        # A flag may say that the leader has set up an object that the next leader lacks.
-        if type(value) is bool and (holder.is_namespace or _is_in_callback(holder)):
-            return address, _UNSENT, own_name
+            return _NOWHERE, _UNSENT, own_variable
         # A thread may use this container as a queue, and would then do its work on every worker.
         if not holder.has_attributes and holder.owner().is_namespace and runs_in_threads():
-            return address, _UNSENT, own_name
+            return address, _UNSENT, own_variable
         place = holder, key
         packer.add(place, value)
         if place in packer.objects:
             self._objects.add(address)
         is_harmless = packer.objects.get(place)
-        return address, packer.packed.get(place, _UNSENT), None if is_harmless else name
+        return address, packer.packed.get(place, _UNSENT), None if is_harmless else variable
 
     def take(self, changes: list[Change], objects: list[Address]) -> None:
         """Applies the leader's changes that this worker lacks, or records that they are missing.
@@ -119,11 +117,11 @@ class GuardedState:
         if not has_record:
             self._census.update()
         own = differences_in(self._changed())
-        own_names = {_name_of(*place) for place in own}
+        own_variables = {variable_of(*place) for place in own}
         incomplete = set(self._scopes_without(objects))
         unpacker = Unpacker(self._census)
         values: Values = {}
-        for (path, key), packed, name in changes:
+        for (path, key), packed, variable in changes:
             holder = None
             with contextlib.suppress(KeyError):
                 holder = self._census.find(path)
@@ -132,11 +130,9 @@ class GuardedState:
                     continue
                 if packed != _UNSENT and has_record and _may_take(holder, key, incomplete):
                     values[holder, key] = unpacker.entry(holder, packed)
-                    if name and holder.has_attributes:
-                        self.stale.discard(name)
                     continue
-            if name and (holder or name not in own_names):
-                self._miss(name, is_urgent=holder is not None and not _is_in_callback(holder))
+            if variable and (holder or variable not in own_variables):
+                current.runner().script.surroundings.absent.add(variable)
         assign_all(values)
         self._census.accept(list(dict.fromkeys(holder for holder, _ in values)))
 
@@ -148,36 +144,12 @@ class GuardedState:
                 if present is None or present is MISSING:
                     yield holder.scope()
 
-    def _miss(self, name: str, is_urgent: bool) -> None:
-        """Reports a change that this worker lacks: at once if `is_urgent`, or else as `stale`.
-
-        A callback's own data matters only once this worker leads, but a microbatch may read any
-        other data."""
-        if not is_urgent:
-            self.stale.add(name)
-        elif name not in self._named:
-            self._named.add(name)
-            current.runner().workers.warn(
-                AsUnderTorchrun(
-                    f"`{name}` has changed only on the main process, and cannot be shared. If "
-                    "the training depends on it, change it outside the callback's guard"
-                )
-            )
-
 
 def _may_take(holder: Holder, key: Hashable, incomplete: set[Holder | None]) -> bool:
     if type(holder) is Elements and key != WHOLE and holder.get(key) is MISSING:
         return False  # This worker's list is shorter.
     # Any callback may use a value that lies outside all callbacks.
     return holder.scope() not in incomplete if _is_in_callback(holder) else not incomplete
-
-
-def _name_of(holder: Holder, key: Hashable) -> str:
-    """Names the enclosing variable or attribute, since a container may grow in every step."""
-    while not holder.has_attributes and holder.parent:
-        key = holder.key
-        holder = holder.parent
-    return holder.name(key)
 
 
 def _is_in_callback(holder: Holder) -> bool:

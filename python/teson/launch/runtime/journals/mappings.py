@@ -1,4 +1,4 @@
-"""Keeps repeated code from writing to a file through `numpy.memmap`.
+"""Keeps repeated code from writing to a file through `numpy.memmap` or `mmap.mmap`.
 
 The script holds on to such an array, so the array is remapped at the same address: the mapping is
 private while the file is spared or diverted (see launch/files), and shared afterwards.
@@ -20,7 +20,7 @@ from typing import Any
 from teson.common.file_events import muted
 
 _MAP_FIXED = 0x10  # Python's `mmap` module lacks this constant.
-_MAP_NORESERVE = 0x4000  # Without it, a private mapping must fit into the host's memory.
+MAP_NORESERVE = 0x4000  # Without it, a private mapping must fit into the host's memory.
 # These three hold arrays by their id.
 followed = weakref.WeakValueDictionary[int, Any]()  # the script's writable arrays
 detached = weakref.WeakValueDictionary[int, Any]()  # those that it has made of spared files
@@ -94,10 +94,10 @@ def _map(array: Any, sharing: int, file: io.FileIO) -> None:
     # NumPy begins its mapping at the page boundary before the array.
     lead = array.offset % mmap.ALLOCATIONGRANULARITY
     result = ctypes.CDLL(None).mmap(
-        ctypes.c_void_p(array.ctypes.data - lead),
+        ctypes.byref(ctypes.c_char.from_buffer(array.base)),
         ctypes.c_size_t(len(array.base)),
         mmap.PROT_READ | mmap.PROT_WRITE,
-        sharing | _MAP_FIXED | _MAP_NORESERVE,
+        sharing | _MAP_FIXED | MAP_NORESERVE,
         file.fileno(),
         ctypes.c_long(array.offset - lead),
     )

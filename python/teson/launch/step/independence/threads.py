@@ -5,7 +5,10 @@ from __future__ import annotations
 import ast
 import dis
 import functools
+import threading
+import time
 from collections.abc import Hashable, Iterator
+from contextlib import suppress
 from types import CodeType, FunctionType
 
 from teson.common.own_code import is_user_file, nodes_in, syntax_of
@@ -81,10 +84,12 @@ class ThreadReach:
         namespaces = [each for each in census.holders.values() if each.is_namespace]
         self._objects: set[Holder] = set()
         self._assigned: set[str] = set()
+        self._used: set[str] = set()
         done: set[CodeType] = set()
         while codes:
             for used, assigned in map(_variables_in, codes):
                 self._assigned |= assigned
+                self._used |= used
                 pending += (each.get(name) for each in namespaces for name in used)
             done |= codes
             found = census.inside(*pending) - self._objects
@@ -140,6 +145,22 @@ class ThreadReach:
         if key == "cell_contents":
             return holder.key in self._assigned
         return type(holder) is Cursor or holder in self._objects
+
+    def can_read(self, holder: Holder, key: Hashable) -> bool:
+        name = holder.key if key == "cell_contents" else key
+        is_variable = holder.is_namespace or key == "cell_contents"
+        return (is_variable and name in self._used) or self.has(holder, key)
+
+
+def thread_clocks() -> dict[int, int]:
+    """Returns the CPU time of each other thread. Equal results prove that none has run."""
+    clocks = {}
+    for thread in threading.enumerate():
+        if (number := thread.native_id) and thread is not threading.current_thread():
+            # This is Linux's clock for a thread. `pthread_getcpuclockid` crashes if it has ended.
+            with suppress(OSError):
+                clocks[number] = time.clock_gettime_ns(~number << 3 | 6)
+    return clocks
 
 
 def note_threads(seen: dict[CodeType, dict[str, int]]) -> None:

@@ -26,6 +26,7 @@ from teson.torchrun.collectives import issued_collectives
 from teson.torchrun.link import Claim, Link
 from teson.torchrun.messages import Verdict
 from teson.torchrun.passes import Passes, observer
+from teson.torchrun.restart import census
 from teson.torchrun.restart.continuation import Continuation
 
 if TYPE_CHECKING:
@@ -101,7 +102,6 @@ class Steps:
         self._link = link
         self.continuation = Continuation(link, self._find_weights)
         self.passes = Passes(link, self._on_model, self.continuation)
-        self._optimizers = weakref.WeakSet[Any]()
         # The units of each optimizer, by the id of the unit's first parameter.
         self._units = weakref.WeakKeyDictionary[Any, dict[int, Unit]]()
         self._lead: Unit | None = None
@@ -208,12 +208,12 @@ class Steps:
             self._report(replace(same, inputs=0, random=0, loss=None, has_idle_rank=True))
 
     def _find_weights(self) -> list[int]:
-        spots = map(sampling.spot_weights, self._optimizers)
+        spots = map(sampling.spot_weights, census.optimizers)
         return [sampling.digest(each, self._link.rank) for each in spots]
 
     def _on_optimizer(self, optimizer: Optimizer) -> None:
         self._has_optimizer = True
-        self._optimizers.add(optimizer)
+        census.optimizers.add(optimizer)
         self._hand_written = None
 
     def _on_model(self, model: Module) -> bool:
@@ -223,7 +223,7 @@ class Steps:
         self.notice_hand_written_update()
         if not self._hand_written or self._hand_written.model() is None:
             self._hand_written = HandWritten(model)
-            self._optimizers.add(self._hand_written)
+            census.optimizers.add(self._hand_written)
             self._lead = self._update = None
         if not self._update:
             self._update = self._begin_update(self._hand_written)

@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 from teson.common.dependency import Original
 from teson.torchrun import patches, sampling
 
+optimizers = weakref.WeakSet[Any]()  # steps.py adds them.
 _instances = weakref.WeakValueDictionary[int, Any]()  # by id, since a module may define __eq__
 
 
@@ -57,8 +58,12 @@ def take_census() -> Census:
 
 
 def addresses_of_weights() -> set[int]:
-    """Returns where the memory of each parameter and buffer begins."""
-    tensors = (x for each in _modules() for x in (*each.parameters(False), *each.buffers(False)))
+    """Returns where the memory of each parameter, buffer and optimizer state begins."""
+    # Megatron's modules have a list named `buffers`.
+    parameters = (x for each in _modules() for _, x in each.named_parameters(recurse=False))
+    buffers = (x for each in _modules() for _, x in each.named_buffers(recurse=False))
+    states = (state for each in optimizers for state in each.state.values())
+    tensors = (*parameters, *buffers, *(x for state in states for x in sampling.leaves(state)))
     return {each.untyped_storage().data_ptr() for each in sampling.local_shards(tensors)}
 
 

@@ -149,6 +149,8 @@ class Changes:
             is_untouched = present is MISSING or _stamp(packer, present, path) == first
             if only_untouched and not (is_untouched or path[-1] in way.added_to):
                 return present
+            if change.value.data is None and path not in moment.first and present is not MISSING:
+                return present  # The script has added it for its save, and now for its load.
             if change.value.data is None or (is_untouched and path[-1] in way.read):
                 outcome.lost.append(path)
                 return present

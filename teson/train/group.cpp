@@ -1,14 +1,52 @@
 #include "teson/train/group.h"
 
 #include <algorithm>
-#include <array>
 #include <cstdint>
+#include <cstring>
+#include <optional>
+#include <utility>
+
+#include "teson/base/check.h"
 
 namespace teson::train {
 
 namespace {
 
 constexpr std::size_t text_bytes_at_once = std::size_t{4} << 20;
+
+// The beginning of a text travels with its size, so a short text takes only one collective.
+class Heads {
+ public:
+  // All ranks together send about as many bytes as pass in the time of one more collective.
+  explicit Heads(int ranks)
+      : text_bytes_(std::clamp<std::size_t>(16384 / static_cast<std::size_t>(ranks), 256, 2048)) {}
+
+  std::size_t text_bytes() const { return text_bytes_; }
+  std::size_t bytes() const { return sizeof(std::size_t) + text_bytes_; }
+
+  std::string of(const std::string& text) const {
+    std::string head(bytes(), '\0');
+    const std::size_t size = text.size();
+    std::memcpy(head.data(), &size, sizeof size);
+    text.copy(&head[sizeof size], text_bytes_);
+    return head;
+  }
+
+  // Returns the size of a text, and its beginning.
+  std::pair<std::size_t, std::string> read(const char* head) const {
+    std::size_t size = 0;
+    std::memcpy(&size, head, sizeof size);
+    return {size, std::string(head + sizeof size, std::min(size, text_bytes_))};
+  }
+
+ private:
+  std::size_t text_bytes_;
+};
+
+// What ends a rank goes before what only ends an epoch.
+int severity(ErrorKind kind) {
+  return is_interruption(kind) ? 1 : 2;
+}
 
 // Unlike an all-gather, this needs no buffer beside the text.
 Result<void> broadcast_text(comm::Communicator& ranks, std::span<char> text, int root,
@@ -25,21 +63,22 @@ Result<void> broadcast_text(comm::Communicator& ranks, std::span<char> text, int
 
 Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, std::string own,
                                               const std::function<void()>& on_progress) {
-  // The beginning of a text travels with its size, so short texts take only one collective.
-  constexpr std::size_t head_bytes = 248;
-  struct Head {
-    std::size_t size;
-    std::array<char, head_bytes> text;
-  } own_head{own.size(), {}};
-  own.copy(own_head.text.data(), head_bytes);
-  TESON_TRY(const auto heads, gather_values(ranks, own_head));
+  const Heads heads(ranks.size());
+  const std::size_t head_bytes = heads.text_bytes();
+  const std::string own_head = heads.of(own);
+  std::string all_heads(own_head.size() * static_cast<std::size_t>(ranks.size()), '\0');
+  TESON_TRY_VOID(ranks
+                     .all_gather(std::as_bytes(std::span(own_head)),
+                                 std::as_writable_bytes(std::span(all_heads)))
+                     .wait());
   std::vector<std::size_t> sizes;
   std::vector<std::string> texts;
-  for (const Head& head : heads) {
-    sizes.push_back(head.size);
-    texts.emplace_back(head.text.data(), std::min(head.size, head_bytes));
+  for (std::size_t first = 0; first < all_heads.size(); first += heads.bytes()) {
+    auto [size, beginning] = heads.read(&all_heads[first]);
+    sizes.push_back(size);
+    texts.push_back(std::move(beginning));
   }
-  const auto is_long = [](std::size_t size) { return size > head_bytes; };
+  const auto is_long = [=](std::size_t size) { return size > head_bytes; };
   if (std::ranges::count_if(sizes, is_long) == 1) {
     const auto root = std::ranges::find_if(sizes, is_long) - sizes.begin();
     std::string& text = texts[static_cast<std::size_t>(root)];
@@ -66,28 +105,45 @@ Result<std::vector<std::string>> gather_texts(comm::Communicator& ranks, std::st
 
 Result<void> Group::agree(Result<void> own) const {
   if (size() == 1) return own;
-  constexpr std::uint8_t well = 0xff;
-  const auto kind = own ? well : static_cast<std::uint8_t>(own.error().kind);
-  TESON_TRY(const auto kinds, all_gather(kind));
-  // What ends a rank goes before what only ends an epoch.
-  const auto first = std::ranges::max_element(kinds, {}, [](std::uint8_t of) {
-    return of == well ? 0 : is_interruption(static_cast<ErrorKind>(of)) ? 1 : 2;
-  });
-  if (*first == well) return {};
-  TESON_TRY(const auto messages, gather_texts(own ? "" : own.error().message));
-  return fail(static_cast<ErrorKind>(*first),
-              messages[static_cast<std::size_t>(first - kinds.begin())]);
+  TESON_TRY_VOID(gather_agreed(own ? Result<std::string>() : Failure(own.error())));
+  return {};
 }
 
-Result<std::vector<std::string>> Group::gather_texts(const std::string& own) const {
-  return size() == 1 ? std::vector{own} : train::gather_texts(*ranks_, own);
+// A text's last byte is the kind of its error, whose message then takes the place of the text.
+Result<std::vector<std::string>> Group::gather_agreed(Result<std::string> own) const {
+  constexpr char well = '\x7f';
+  const char own_kind = own ? well : static_cast<char>(own.error().kind);
+  std::string text = own ? std::move(*own) : own.error().message;
+  text.push_back(own_kind);
+  TESON_TRY(auto texts, gather_texts(std::move(text)));
+  std::optional<Error> worst;
+  for (std::string& each : texts) {
+    TESON_CHECK(!each.empty());
+    const char last = each.back();
+    each.pop_back();
+    const auto kind = static_cast<ErrorKind>(last);
+    if (last != well && (!worst || severity(kind) > severity(worst->kind))) worst = {kind, each};
+  }
+  if (worst) return fail(std::move(*worst));
+  return texts;
 }
 
-Result<void> Group::broadcast(std::string& bytes) const {
-  std::uint64_t size = bytes.size();
-  TESON_TRY_VOID(ranks_->broadcast(std::as_writable_bytes(std::span(&size, 1)), 0).wait());
-  bytes.resize(size);
-  return ranks_->broadcast(std::as_writable_bytes(std::span(bytes)), 0).wait();
+Result<std::vector<std::string>> Group::gather_texts(std::string own) const {
+  if (size() > 1) return train::gather_texts(*ranks_, std::move(own));
+  std::vector<std::string> texts;
+  texts.push_back(std::move(own));
+  return texts;
+}
+
+Result<void> Group::broadcast(std::string& text) const {
+  const Heads heads(size());
+  std::string head = heads.of(text);
+  TESON_TRY_VOID(broadcast_text(*ranks_, head, 0, {}));
+  auto [size, beginning] = heads.read(head.data());
+  const std::size_t arrived = beginning.size();
+  if (!leads()) text = std::move(beginning);
+  text.resize(size);
+  return broadcast_text(*ranks_, std::span(text).subspan(arrived), 0, {});
 }
 
 }  // namespace teson::train

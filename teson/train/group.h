@@ -59,6 +59,9 @@ class Group {
     return own;
   }
 
+  /// Everybody's text by rank, or else the error that `agree` gives, in one exchange.
+  Result<std::vector<std::string>> gather_agreed(Result<std::string> own) const;
+
   /// The leader's value on every rank; `own` counts at the leader only.
   template <typename T>
   Result<T> from_leader(Result<T> own) const {
@@ -88,7 +91,7 @@ class Group {
   }
 
   /// The same for texts of any length.
-  Result<std::vector<std::string>> gather_texts(const std::string& own) const;
+  Result<std::vector<std::string>> gather_texts(std::string own) const;
 
   /// Communicator::all_gather_shares. `cuts`: shares in elements.
   template <typename T>
@@ -122,7 +125,7 @@ class Group {
   comm::Communicator& ranks() const { return *ranks_; }
 
  private:
-  Result<void> broadcast(std::string& bytes) const;
+  Result<void> broadcast(std::string& text) const;
   std::unique_ptr<comm::Communicator> ranks_;
 };
 

@@ -136,7 +136,7 @@ Result<void> Trainer::connect_and_level() {
   Donor* const donor = options_.donor;
   if (donor != nullptr) order_.learner ? donor->withdraw() : donor->offer();
   TESON_TRY_VOID(open_column(column_, order_, options_.connect, replica_, membership_));
-  TESON_TRY_VOID(membership_.check());
+  TESON_TRY_VOID(group().agree(membership_.check()));
   // No collective follows `level`, so members compute while a learner fetches its last gradient.
   TESON_TRY_VOID(auditor_.begin_epoch(*column_.communicator, epoch(), is_at_end()));
   if (!has_learners(epoch())) return {};
@@ -170,7 +170,7 @@ Result<quorum::Outcome> Trainer::run_step() {
   quorum::EpochRecord& epoch = order_.record;
   const std::int64_t step = replica_.state().step + 1;
   step_began_ = now();
-  TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
+  TESON_TRY_VOID(group().agree(membership_.begin_step(epoch.epoch, step)));
   // What is dealt, held and reduced between groups are waves: a lane for each rank of a group.
   const auto waves = quorum::lanes_by_member(epoch, step);
   std::size_t waves_in_sum = 0;
@@ -227,7 +227,7 @@ Result<void> Trainer::compute_waves(const std::vector<std::int32_t>& waves) {
   membership_.set_phase(Phase::compute);
   for (const std::int32_t wave : waves) {
     if (gradients_.holds(wave)) continue;
-    TESON_TRY_VOID(membership_.hold_lane(epoch().epoch, wave));
+    TESON_TRY_VOID(group().agree(membership_.hold_lane(epoch().epoch, wave)));
     const bool poison = options_.inject(replica_.state().step + 1, job::FaultPhase::compute);
     float* buffer = gradients_.begin_lane();
     const bool distort = options_.miscomputes(replica_.state().step + 1);
@@ -252,9 +252,8 @@ Result<void> Trainer::compute_waves(const std::vector<std::int32_t>& waves) {
     if (replica_.arrays().on_device() && !pool_.is_placed()) place_sums();
     ledger_.add_wave(wave, computed->lanes);
     membership_.add_progress();
-    TESON_TRY_VOID(membership_.check());
   }
-  return {};
+  return group().agree(membership_.check());
 }
 
 void Trainer::place_sums() {

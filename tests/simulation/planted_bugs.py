@@ -117,7 +117,8 @@ SCRIPT_BUGS = {
     "a follower goes on with another leader's log": [
         ("teson/train/script/catch_up.cpp", "if (place_ && (", "if (false && (")],
     "the ranks of a replica do not agree on a reduction": [
-        ("teson/train/script/script_step.cpp", "replica_.group().agree(reduce())", "reduce()")],
+        ("teson/train/script/script_step.cpp", "const Result<void> reduced = reduce();",
+         "const Result<void> reduced; TESON_TRY_VOID(reduce());")],
     "a worker from a checkpoint of the running step is no learner": [
         ("teson/train/script/script_replica.cpp", "state_.chain = mix({state_.chain});", "")],
     "the values of an interrupted step are forgotten": [

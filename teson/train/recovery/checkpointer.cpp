@@ -36,7 +36,7 @@ Result<void> Checkpointer::reclaim_state() {
     const std::uint64_t all = std::reduce(by_rank.begin(), by_rank.end());
     if (all == 0) break;
     if (std::exchange(unread, all) != all) idle_polls = 0;
-    TESON_TRY_VOID(membership_.check());
+    TESON_TRY_VOID(replica_.group().agree(membership_.check()));
     membership_.add_progress();
     sleep_for(poll);
   }

@@ -150,7 +150,7 @@ Result<bool> Joiner::can_finish(const Column& column, const quorum::EpochRecord&
 // the lighthouse begins another epoch.
 Result<void> Joiner::finish(const quorum::EpochRecord& record) {
   while (true) {
-    TESON_TRY_VOID(membership_.check());
+    TESON_TRY_VOID(replica_.group().agree(membership_.check()));
     if (!follower_->has_donors()) follower_->connect();
     TESON_TRY(const Progress progress, advance(&record));
     if (progress.is_level) break;

@@ -40,18 +40,18 @@ class GroupMembership final : public Membership {
     return group_.from_leader(is_fixed_ ? Membership::wait_start() : wait_for_lighthouse());
   }
   Result<void> check() const override {
-    if (!client_ || !client_->fenced()) return group_.agree({});
-    return group_.agree(fail(ErrorKind::aborted, "a newer epoch is being formed"));
+    if (!client_ || !client_->fenced()) return {};
+    return fail(ErrorKind::aborted, "a newer epoch is being formed");
   }
   bool votes() const override { return !is_fixed_; }
   Result<void> set_level(std::int64_t epoch, std::int64_t step, std::uint64_t chain) override {
     return group_.agree(client_ ? client_->set_level(epoch, step, chain) : Result<void>());
   }
   Result<void> begin_step(std::int64_t epoch, std::int64_t step) override {
-    return group_.agree(client_ ? client_->begin_step(epoch, step) : Result<void>());
+    return client_ ? client_->begin_step(epoch, step) : Result<void>();
   }
   Result<void> hold_lane(std::int64_t epoch, std::int32_t lane) override {
-    return group_.agree(client_ ? client_->hold_lane(epoch, lane) : Result<void>());
+    return client_ ? client_->hold_lane(epoch, lane) : Result<void>();
   }
   // A tile that is final in one shard says nothing of the others: none is reported, and those of an
   // interrupted step are reduced again.
@@ -59,10 +59,10 @@ class GroupMembership final : public Membership {
     return client_ && group_.size() == 1 ? client_->hold_final(epoch, tile) : Result<void>();
   }
   Result<void> prepare(const quorum::Vote& vote) override {
-    return group_.agree(client_ ? client_->prepare(vote) : Result<void>());
+    return client_ ? client_->prepare(vote) : Result<void>();
   }
   Result<void> commit(std::int64_t epoch, const quorum::Outcome& outcome) override {
-    return group_.agree(client_ ? client_->commit(epoch, outcome) : Result<void>());
+    return client_ ? client_->commit(epoch, outcome) : Result<void>();
   }
   void set_phase(quorum::Phase phase) override {
     if (client_) client_->set_phase(phase);

@@ -68,9 +68,11 @@ class Membership {
   std::optional<quorum::StartOrder> only_;
 };
 
-/// A replica group as one member. All of its ranks make the same calls in the same order, but for
-/// hold_final, and get the same answers: those of a `fixed` epoch, or else of the leader's `client`
-/// of a lighthouse, which is null at the others. The group and the client outlive it.
+/// A replica group as one member. The answers are those of a `fixed` epoch, or else of the leader's
+/// `client` of a lighthouse, which is null at the others. The group and the client outlive it.
+///
+/// `wait_donors`, `wait_start` and `set_level` are collectives of the group. The calls of a step
+/// are not: they can fail only at the leader, whose result the caller adds to its next exchange.
 std::unique_ptr<Membership> group_membership(const Group& group, quorum::MemberClient* client,
                                              const std::optional<quorum::StartOrder>& fixed = {});
 

@@ -78,10 +78,13 @@ Error divergence(const Claims& own, const Claims& leaders, std::int64_t step, bo
 }
 
 // The ranks of a replica have one state between them, so only their claims can differ.
-Result<void> expect_agreement_within(const Holders& holders, const Round& round,
-                                     std::int64_t step) {
+Result<void> expect_agreement_within(const Holders& holders, const Round& round, std::int64_t step,
+                                     const Result<void>& status) {
   const Group& group = holders.group();
-  TESON_TRY(const auto digests, group.all_gather(claims_digest(round)));
+  if (group.size() == 1) return status;
+  auto own =
+      status ? Result<std::string>(std::to_string(claims_digest(round))) : Failure(status.error());
+  TESON_TRY(const auto digests, group.gather_agreed(std::move(own)));
   if (std::ranges::count(digests, digests.front()) == std::ssize(digests)) return {};
   TESON_TRY(const auto texts, group.gather_texts(holders.cipher().encrypt(all_claims(round))));
   TESON_TRY(const Claims first, holders.cipher().decrypt(texts.front()));
@@ -124,8 +127,9 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
 }
 
 Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
-                              std::int64_t step) {
-  TESON_TRY_VOID(expect_agreement_within(holders, round, step));
+                              std::int64_t step, const Result<void>& status) {
+  TESON_TRY_VOID(expect_agreement_within(holders, round, step, status));
+  if (holders.ranks().size() == 1) return {};
   const RoundHeader own{claims_digest(round), hash64(digests)};
   TESON_TRY(const auto headers, gather_after_guards(holders, own));
   if (std::ranges::count(headers, own) == std::ssize(headers)) return {};

@@ -29,8 +29,10 @@ Result<void> expect_witness(std::string_view own, std::string_view leaders, std:
 /// Tensors may also differ through faulty memory, which the vote finds and a rollback undoes. That
 /// is assumed only if two workers differ although they have run side by side from the same state.
 /// Otherwise the cause may be state that the script does not keep, which a rollback would lose.
+///
+/// It begins with Group::agree on this rank's `status`, in the same exchange.
 Result<void> expect_agreement(Holders& holders, const Round& round, const Claims& digests,
-                              std::int64_t step);
+                              std::int64_t step, const Result<void>& status = {});
 
 /// A holder may stop at a *guard* that the others skip. So each exchange of `expect_agreement` also
 /// serves one of `meet_at_guard`, and is repeated until no holder is at a guard.

@@ -61,16 +61,24 @@ Result<ItemValues> unpack_items(std::string text) {
 
 Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
                                 const net::Cipher& cipher, const ItemValues& own,
-                                const OnProgress& on_progress) {
+                                const OnProgress& on_progress, const Result<void>& status) {
   const auto merge = [&cipher](std::vector<std::string> texts) {
     return merge_items(cipher, std::move(texts));
   };
-  std::string text = cipher.encrypt(pack_items(own));
-  if (group.size() > 1) {
-    TESON_TRY(const auto of_group, group.gather_texts(text).and_then(merge));
-    text = cipher.encrypt(pack_items(of_group));
+  const auto text_of = [&cipher](const ItemValues& values) {
+    return cipher.encrypt(pack_items(values));
+  };
+  const auto from_replicas = [&](const ItemValues& of_group) {
+    return group.texts_from_leaders(column, text_of(of_group), on_progress).and_then(merge);
+  };
+  if (group.size() == 1) {
+    TESON_TRY_VOID(status);
+    return column.size() == 1 ? own : from_replicas(own);
   }
-  return group.texts_from_leaders(column, std::move(text), on_progress).and_then(merge);
+  auto text = status ? Result<std::string>(text_of(own)) : Failure(status.error());
+  TESON_TRY(auto of_group, group.gather_agreed(std::move(text)).and_then(merge));
+  if (column.size() == 1) return of_group;
+  return from_replicas(of_group);
 }
 
 Result<Values> in_order(ItemValues all, std::size_t count) {

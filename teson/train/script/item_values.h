@@ -20,10 +20,10 @@ std::string pack_items(const ItemValues& values);
 Result<ItemValues> unpack_items(std::string text);
 
 /// A collective of all groups that `column` connects: everybody's values. Of several values for one
-/// item, the first counts.
+/// item, the first counts. It includes Group::agree on the `status` of the work before it.
 Result<ItemValues> gather_items(const Group& group, comm::Communicator& column,
                                 const net::Cipher& cipher, const ItemValues& own,
-                                const OnProgress& on_progress);
+                                const OnProgress& on_progress, const Result<void>& status = {});
 
 /// There must be one for each of `count` items.
 Result<Values> in_order(ItemValues all, std::size_t count);

@@ -70,9 +70,13 @@ Result<SavedState> Rounds::begin() {
 }
 
 Result<void> Rounds::enter_epoch() {
-  if (holders_.is_connected()) return membership_.check();
+  if (holders_.is_connected()) return {};
   TESON_TRY_VOID(holders_.connect());
   return begin_epoch(/*was_learner=*/false);
+}
+
+Result<void> Rounds::expect_same_epoch() const {
+  return replica_.group().agree(membership_.check());
 }
 
 Result<void> Rounds::begin_epoch(bool was_learner) {
@@ -124,6 +128,7 @@ Result<bool> Rounds::reach_guard(std::uint64_t place) {
   return in_any_epoch([&]() -> Result<bool> {
     while (true) {
       TESON_TRY(const bool is_level, enter_unless_behind());
+      if (is_level) TESON_TRY_VOID(expect_same_epoch());
       if (!is_level || holders_.leads()) return is_level;
       TESON_TRY(const bool has_passed, meet_at_guard(holders_, place));
       if (has_passed) return false;
@@ -134,7 +139,9 @@ Result<bool> Rounds::reach_guard(std::uint64_t place) {
 Result<void> Rounds::leave_guard(std::uint64_t place) {
   return in_any_epoch([&]() -> Result<void> {
     TESON_TRY(const bool is_level, enter_unless_behind());
-    if (is_level) TESON_TRY_VOID(meet_at_guard(holders_, place));
+    if (!is_level) return {};
+    TESON_TRY_VOID(expect_same_epoch());
+    TESON_TRY_VOID(meet_at_guard(holders_, place));
     return {};
   });
 }
@@ -154,7 +161,7 @@ Result<SharedValues> Rounds::map(ItemValues& known) {
     log_.skip();
     return logged->values;
   }
-  TESON_TRY_VOID(expect_agreement(holders_, round, "", replica_.state().step));
+  TESON_TRY_VOID(expect_agreement(holders_, round, "", replica_.state().step, membership_.check()));
   // All holders have come this far. Before the first step, a worker that starts late would be a
   // holder too, and would need the whole log.
   if (stepped_at_) log_.reset(log_.passed());
@@ -206,7 +213,7 @@ Result<void> Rounds::compute_items(const ItemValues& done, ItemValues& known) {
                     .ranks = ranks_per_item * static_cast<int>(wave.size())};
     TESON_TRY(auto value, replica_.compute(item));
     if (replica_.group().rank() < item.ranks) known[item.index] = std::move(value);
-    TESON_TRY_VOID(membership_.check());
+    TESON_TRY_VOID(expect_same_epoch());
   }
   return {};
 }
@@ -222,7 +229,6 @@ Result<void> Rounds::load_items(const ItemValues& done, ItemValues& known) {
       if (done.contains(index)) continue;
       TESON_TRY(known[index], replica_.compute({.index = index}));
     }
-    TESON_TRY_VOID(membership_.check());
   }
   return {};
 }
@@ -237,7 +243,10 @@ Result<Values> Rounds::step() {
     if (holders_.ranks().size() > 1) {
       TESON_TRY(digests, replica_.digests(step_.compares_whole()));
     }
-    TESON_TRY_VOID(expect_agreement(holders_, round, digests, replica_.state().step));
+    const std::int64_t taken = replica_.state().step;
+    auto begun = membership_.check();
+    if (begun) begun = membership_.begin_step(holders_.epoch().epoch, taken + 1);
+    TESON_TRY_VOID(expect_agreement(holders_, round, digests, taken, begun));
     is_new_epoch_ = false;
     TESON_TRY(outcome, step_.commit());
     committed_in_ = holders_.epoch().epoch;
@@ -338,7 +347,8 @@ Result<void> Rounds::finish(const Round& round) {
 Result<void> Rounds::agree_on_end(const Round& round) {
   TESON_TRY_VOID(enter_epoch());
   TESON_TRY(const Claims digests, replica_.digests(/*whole=*/true));
-  TESON_TRY_VOID(expect_agreement(holders_, round, digests, replica_.state().step));
+  TESON_TRY_VOID(
+      expect_agreement(holders_, round, digests, replica_.state().step, membership_.check()));
   TESON_TRY_VOID(step_.compare_last_states());
   const bool stops = round.kind == Round::Kind::stop;
   TESON_TRY(const auto end, holders_.leads() ? report_end(stops) : job::RunEnd());

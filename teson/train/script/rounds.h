@@ -61,6 +61,7 @@ class Rounds {
   template <typename Attempt>
   auto in_any_epoch(const Attempt& attempt) -> decltype(attempt());
   Result<void> enter_epoch();
+  Result<void> expect_same_epoch() const;
   Result<void> begin_epoch(bool was_learner);
   Result<void> leave(const Error& error);
   Result<Values> replay();

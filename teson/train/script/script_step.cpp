@@ -91,7 +91,6 @@ Result<quorum::Outcome> ScriptStep::commit() {
   quorum::EpochRecord& epoch = holders_.epoch();
   const std::int64_t step = replica_.state().step + 1;
   if (is_empty_) {
-    TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
     values_ = {""};
     ledger_ = {step, static_cast<std::uint64_t>(epoch.epoch), {}};
     return vote(/*sum_digest=*/0, /*compute_time=*/{});
@@ -99,7 +98,6 @@ Result<quorum::Outcome> ScriptStep::commit() {
   deal_waves();
   if (std::exchange(are_lanes_overwritten_, false)) gradients_.clear();
   TESON_TRY_VOID(auditor_.audit_if_due(holders_.ranks(), epoch, /*is_last=*/false));
-  TESON_TRY_VOID(membership_.begin_step(epoch.epoch, step));
   const auto waves = quorum::lanes_by_member(epoch, step);
   const Instant began = now();
   TESON_TRY_VOID(compute_waves(waves[static_cast<std::size_t>(holders_.ranks().rank())]));
@@ -107,9 +105,10 @@ Result<quorum::Outcome> ScriptStep::commit() {
 
   replica_.set_in_script(false);
   options_.inject(step, job::FaultPhase::reduce);
-  TESON_TRY_VOID(replica_.group().agree(reduce()));
+  const Result<void> reduced = reduce();
+  const auto on_progress = [this] { membership_.add_progress(); };
   TESON_TRY(auto all, gather_items(replica_.group(), holders_.ranks(), replica_.cipher(),
-                                   own_values_, [this] { membership_.add_progress(); }));
+                                   own_values_, on_progress, reduced));
   TESON_TRY(values_, in_order(std::move(all), replica_.round().items.size()));
   ledger_ = ledger_of(waves);
   return vote(reducer_->digest(), compute_time);
@@ -132,13 +131,15 @@ Result<quorum::Outcome> ScriptStep::vote(std::uint64_t sum_digest, Duration comp
 Result<void> ScriptStep::reduce() {
   if (!replica_.arrays().on_device() || are_lanes_overwritten_)  // by an overlap, which this ends
     return reducer_->reduce(holders_.column(), holders_.epoch(), gradients_);
-  TESON_TRY_VOID(give_up_lanes());
+  const bool is_summed = holders_.ranks().size() == 1 && gradients_.nodes().size() == 1;
+  if (!is_summed) TESON_TRY_VOID(give_up_lanes());
   return reducer_->reduce_in_place(holders_.column(), holders_.epoch(), gradients_);
 }
 
 // A replica that has died before this costs the others no lane. Shards compute theirs together.
 Result<void> ScriptStep::give_up_lanes() {
-  TESON_TRY_VOID(replica_.group().agree(holders_.ranks().barrier().wait()));
+  const Result<void> met = holders_.ranks().barrier().wait();
+  TESON_TRY_VOID(replica_.group().agree(met ? membership_.check() : met));
   are_lanes_overwritten_ = true;
   return {};
 }
@@ -156,7 +157,7 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
   if (waves.empty()) options_.inject(step, job::FaultPhase::compute);  // users cannot know the deal
   for (const int wave : waves) {
     if (gradients_.holds(wave)) continue;
-    TESON_TRY_VOID(membership_.hold_lane(holders_.epoch().epoch, wave));
+    TESON_TRY_VOID(replica_.group().agree(membership_.hold_lane(holders_.epoch().epoch, wave)));
     const bool poison = options_.inject(step, job::FaultPhase::compute);
     const bool distort = options_.miscomputes(step);
     Item item{.gradient = gradients_.begin_lane()};
@@ -185,7 +186,6 @@ Result<void> ScriptStep::compute_waves(const std::vector<int>& waves) {
     for (auto& [index, value] : values)
       own_values_[index] = std::move(value);
     TESON_TRY_VOID(overlapped);
-    TESON_TRY_VOID(membership_.check());
   }
   if (std::exchange(needs_sample_, false)) {  // There are more replicas than waves.
     TESON_TRY(sample_, compute_sample(0));

@@ -58,24 +58,26 @@ Result<quorum::Outcome> Voter::vote(comm::Communicator& column, Epoch& epoch,
     return replica_.group().from_leader<quorum::Outcome>(
         quorum::decide(std::span(&own, 1)).outcome);
   }
-  TESON_TRY_VOID(membership_.prepare(own));
-  options_.inject(own.step, job::FaultPhase::vote);
+  // Only the leader prepares, exchanges and commits. The other ranks hear of all three at once.
+  const bool leads = replica_.group().leads();
+  const Result<void> prepared = membership_.prepare(own);
+  if (prepared) options_.inject(own.step, job::FaultPhase::vote);
   std::vector<quorum::Vote> votes(static_cast<std::size_t>(column.size()));
   std::optional<comm::Work> exchange;
-  if (replica_.group().leads()) {
+  if (leads && prepared) {
     exchange = column.all_gather(std::as_bytes(std::span(&own, 1)),
                                  std::as_writable_bytes(std::span(votes)));
   }
   const auto worked = attempt(ballot.meanwhile);
-  Result<void> exchanged =
-      exchange ? exchange->wait() : Result<void>();  // `votes` is in use till then
+  const auto exchanged = exchange ? exchange->wait() : prepared;  // `votes` is in use till then
   TESON_TRY_VOID(worked);
-  Result<Decided> decided;
-  if (replica_.group().leads())
-    decided =
-        exchanged ? decide(epoch, votes, ballot, column.rank() == 0) : Failure(exchanged.error());
-  TESON_TRY(const auto agreed, replica_.group().from_leader(std::move(decided)));
-  TESON_TRY_VOID(membership_.commit(epoch.epoch, agreed.outcome));
+  const auto commit = [&]() -> Result<Decided> {
+    TESON_TRY_VOID(exchanged);
+    TESON_TRY(auto decided, decide(epoch, votes, ballot, column.rank() == 0));
+    TESON_TRY_VOID(membership_.commit(epoch.epoch, decided.outcome));
+    return decided;
+  };
+  TESON_TRY(const auto agreed, replica_.group().from_leader(leads ? commit() : Result<Decided>()));
   for (std::size_t rank = 0; rank < agreed.lanes.size(); ++rank)
     epoch.members[rank].lanes = agreed.lanes[rank];
   is_audit_requested_ = agreed.audit;

@@ -384,7 +384,7 @@ class Quorum(Workers):
                 left == 0,
             )
         )
-        self._barrier()
+        self._barrier(has_met=True)
         values = self._values()
         del self._round
         self._rounds += 1
@@ -448,13 +448,13 @@ class Quorum(Workers):
     def report_validation_loss(self, loss: float) -> None:
         self._library.teson_script_validation_loss(loss)
 
-    def _barrier(self) -> None:
-        """Waits for the other shards of this replica."""
+    def _barrier(self, has_met: bool = False) -> None:
+        """Waits for the other shards of this replica, unless it `has_met` them in a round."""
         self._check_caller()
         if rollback.current:
             rollback.current.stamp()
         if self.sharding:
-            self.sharding.barrier()
+            self.sharding.barrier(has_met)
 
     def _check_caller(self) -> None:
         """Ends the startup phase, and raises Refusal outside the main thread.

@@ -289,12 +289,13 @@ class ParameterSharding:
             yield
         self.barrier()
 
-    def barrier(self) -> None:
+    def barrier(self, has_met: bool = False) -> None:
         """Frees gathered weights and waits for the replica, before and after a call of the job."""
         self._prefetcher.forget()
         self._is_first_wave = True
         forget_pointers()
-        self.group.barrier()
+        if not has_met:
+            self.group.barrier()
 
 
 def _aliases_in(root: torch.nn.Module) -> Iterator[tuple[dict[str, Any], str, torch.Tensor]]:

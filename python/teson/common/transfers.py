@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -101,6 +101,31 @@ def _padded(data: torch.Tensor) -> torch.Tensor:
 def buffer_for(size: int, device: torch.device) -> torch.Tensor:
     memory = torch.empty(size + -size % _WORD, dtype=torch.uint8, device=device)
     return memory[:size] if size % _WORD else memory
+
+
+def cut_across_slices(
+    own: torch.Tensor, owners: Sequence[int], rank: int, length: int, transfers: Transfers
+) -> list[torch.Tensor]:
+    """Cuts a vector into pieces of that `length`, and returns those that begin in the `own` slice.
+
+    The `owners` hold equal slices, in that order. Only the ends of pieces that straddle slices
+    travel, so the last piece is whole once the `transfers` are complete."""
+    size = len(own)
+    pieces: list[torch.Tensor] = []
+    ends = []
+    for index, owner in enumerate(owners):
+        begin = index * size
+        straddling = min(-begin % length, size)
+        taker = owners[(begin - begin % length) // size]
+        if rank == owner and straddling < size:
+            pieces += torch.split(own[straddling:], length)
+        if rank == owner and straddling:
+            transfers.send(own[:straddling], taker)
+        elif rank == taker and straddling:
+            ends.append(transfers.receive_like(straddling, own, owner))
+    if ends:
+        transfers.afterwards.append(lambda: pieces.append(torch.cat([pieces.pop(), *ends])))
+    return pieces
 
 
 def tree_sum(terms: list[torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from teson.common.transfers import Transfers, cut_across_slices
 from teson.launch import Refusal
 from teson.launch.state.model_index import VERSION
 from teson.launch.state.values import TensorNames
@@ -86,12 +87,16 @@ def _norms_of_pieces(vectors: Iterable[torch.Tensor], length: int) -> Sequence[t
     return torch._foreach_norm(pieces) if pieces else ()
 
 
-def _on_first_owner(sliced: Any) -> list[torch.Tensor]:
-    """Gathers a sliced tensor on its first owner, and returns [] elsewhere. This is collective."""
+def _own_pieces(sliced: Any, length: int) -> list[torch.Tensor]:
+    """Returns the pieces of a sliced tensor that begin on this worker. All owners call it."""
     group = sliced.backing.group
-    first = sliced.backing.owners[0]
-    found = group.fetch([sliced.part] if group.rank == first else ())
-    return [data.view(sliced.dtype) for data in found.values()]
+    if (own := sliced.local()) is None:
+        return []
+    transfers = Transfers()
+    pieces = cut_across_slices(own.view(-1), sliced.backing.owners, group.rank, length, transfers)
+    group.start(transfers)
+    group.finish()
+    return pieces
 
 
 def _is_row_major(tensor: torch.Tensor, device: torch.device) -> bool:
@@ -382,10 +387,8 @@ class FlatGradients:
                 sizes += [*[self._sizes[index] // count] * count, padded - self._sizes[index]]
                 is_taken += [*[True] * count, False]
                 continue
-            # The pieces of a sliced matrix straddle its slices.
-            is_sliced = type(owner_of(parameter)) is tuple and id(parameter) not in experts
-            if is_sliced:
-                found += _norms_of_pieces(_on_first_owner(self._summed(total, index)), length)
+            if is_sliced := type(owner_of(parameter)) is tuple and id(parameter) not in experts:
+                found += _norms_of_pieces(_own_pieces(self._summed(total, index), length), length)
             sizes.append(padded)
             is_taken.append(padded > 0 and not is_sliced)
         vectors = vectors_at(total.data_ptr(), tuple(sizes), total.device)

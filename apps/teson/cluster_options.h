@@ -11,14 +11,14 @@ namespace teson::apps {
 
 /// Adds --on, which sets `launcher`, and the options that need it. Returns --on.
 inline CLI::Option* add_cluster_options(CLI::App& command,
-                                        std::shared_ptr<const cluster::Launcher>& launcher,
+                                        std::shared_ptr<const hosts::Launcher>& launcher,
                                         bool& prints) {
-  const auto pods = std::make_shared<cluster::PodsWanted>();
+  const auto pods = std::make_shared<hosts::PodsWanted>();
   auto* on = command
                  .add_option_function<std::string>(
                      "--on",
                      [pods, &launcher](const std::string&) {
-                       launcher = cluster::kubernetes_launcher(pods);
+                       launcher = hosts::kubernetes_launcher(pods);
                      },
                      "kubernetes: run as a Job with a pod for each node, in kubectl's "
                      "current cluster. Rerun the command to reattach")

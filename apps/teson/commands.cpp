@@ -70,7 +70,7 @@ Error exec_program(const std::vector<std::string>& command) {
 }
 
 Error exec_worker(const std::vector<std::string>& arguments) {
-  const auto command = cluster::worker_command(arguments);
+  const auto command = hosts::worker_command(arguments);
   if (!command) return command.error();
   return exec_program(*command).in("teson-worker lies beside teson where both were built");
 }

@@ -20,7 +20,7 @@ namespace teson::apps {
 /// Such as "0.5.0.dev0 (8afae632)". cmake/Version.cmake defines it.
 extern const char* const version_text;
 
-using cluster::ExitStatus;
+using hosts::ExitStatus;
 
 /// Prints "teson: …" to standard error and gives the exit status that belongs to the kind:
 /// `invalid` is the user's mistake.
@@ -112,7 +112,7 @@ int serve_torchrun_job(const std::string& address, const TorchrunService& servic
 /// Writes a page for the browser, and says where it is.
 Result<void> write_page(const std::filesystem::path& path, const std::string& page);
 
-/// Says on the command line which run cluster::ask_admin is to ask.
+/// Says on the command line which run controller::ask_admin is to ask.
 void add_admin_run(CLI::App& command, std::string& run);
 
 /// Replaces this process by a program, which is found as in a shell. Returns only on failure.

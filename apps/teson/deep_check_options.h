@@ -8,7 +8,7 @@
 namespace teson::apps {
 
 /// Adds the options of the site's own health check, which all four commands have.
-inline void add_deep_check_options(CLI::App& command, cluster::DeepCheck& check) {
+inline void add_deep_check_options(CLI::App& command, hosts::DeepCheck& check) {
   auto* option = command
                      .add_option("--deep-check", check.command,
                                  "Shell command that tests a host, such as 'dcgmi diag -r 2'. It "

@@ -53,7 +53,7 @@ Result<std::string> check_collectives(const std::string& folder, unsigned ranks)
   std::vector<std::future<Result<std::string>>> workers;
   for (unsigned rank = 0; rank < ranks; ++rank) {
     workers.push_back(std::async(std::launch::async, [=] {
-      return cluster::ask_worker(
+      return hosts::ask_worker(
           {"check-collectives", folder, std::to_string(rank), std::to_string(ranks)});
     }));
   }
@@ -72,7 +72,7 @@ Result<job::Summary> train_check_job(const std::string& folder, const CheckedGpu
   std::ofstream(file) << check_job;
   const char* const verb = gpus.launches_trainer ? "launch" : "train";
   const job::RunPaths run{fmt::format("{}/{}-{}x{}", folder, verb, replicas, shards)};
-  std::vector<std::string> command{cluster::program_folder() / "teson", verb, "--run-dir", run.dir};
+  std::vector<std::string> command{hosts::program_folder() / "teson", verb, "--run-dir", run.dir};
   if (!gpus.launches_trainer) command.push_back(file);
   for (const auto& [key, value] :
        {std::pair("cluster.replicas", replicas), std::pair("cluster.min_replicas", replicas),
@@ -81,14 +81,14 @@ Result<job::Summary> train_check_job(const std::string& folder, const CheckedGpu
   if (replicas > 1) append(command, {"--inject", "kill:replica=1,step=3,phase=reduce"});
   if (gpus.launches_trainer) append(command, {"-m", "teson.tiny_trainer", run.dir / "output"});
   if (gpus.nodes == 0) {
-    TESON_TRY_VOID(cluster::output_of(command, "", now() + check_time_max));
+    TESON_TRY_VOID(hosts::output_of(command, "", now() + check_time_max));
     return job::read_summary(run.summary());
   }
   // The job may have to queue, and its output names NCCL's network.
   append(command, {fmt::format("--nodes={}", std::min(gpus.nodes, replicas * shards)),
                    fmt::format("--gpus-per-node={}", gpus.per_node)});
   append(command, gpus.launcher);
-  TESON_TRY_VOID(cluster::run_child(command));
+  TESON_TRY_VOID(hosts::run_child(command));
   return job::read_summary(run.summary());
 }
 
@@ -112,10 +112,10 @@ Result<std::string> check_training(const std::string& folder, const CheckedGpus&
 bool can_launch_trainer() {
   job::Config script;
   script.script.command = {"-m"};
-  const auto python = cluster::model_python(script);
+  const auto python = hosts::model_python(script);
   const char* const code =
       "import torch; assert torch.cuda.is_available(); import accelerate, transformers";
-  return python && cluster::output_of({*python, "-c", code}, "", now() + check_time_max);
+  return python && hosts::output_of({*python, "-c", code}, "", now() + check_time_max);
 }
 
 bool show_check(std::string_view name, const Result<std::string>& outcome) {
@@ -151,19 +151,19 @@ Result<void> check_nodes(const DevicesArguments& arguments) {
 }
 
 Result<void> check_devices() {
-  TESON_TRY(const std::string devices, cluster::ask_worker({"devices"}));
+  TESON_TRY(const std::string devices, hosts::ask_worker({"devices"}));
   fmt::print("teson {}\n{}\n\n", version_text, devices);
   std::fflush(stdout);
-  const auto gpus = static_cast<unsigned>(cluster::count_gpus(devices));
+  const auto gpus = static_cast<unsigned>(hosts::count_gpus(devices));
   if (gpus == 0) return fail(ErrorKind::invalid, "there is no GPU to test; see docs/guides/gpu.md");
   const unsigned ranks = std::bit_floor(std::clamp(gpus, 2U, check_ranks_max));
 
-  for (const auto& [name, value] : cluster::nccl_environment(nullptr))
+  for (const auto& [name, value] : hosts::nccl_environment(nullptr))
     ::setenv(name.c_str(), value.c_str(), 1);
   ::setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8", 1);
   std::string folder = "/tmp/teson-devices-XXXXXX";  // short enough for the names of sockets
   if (::mkdtemp(folder.data()) == nullptr) return fail_errno("make a folder in /tmp", errno);
-  bool passed = show_check("gradients against the CPU", cluster::ask_worker({"check-gradients"}));
+  bool passed = show_check("gradients against the CPU", hosts::ask_worker({"check-gradients"}));
   passed &= show_check("collectives", check_collectives(folder, ranks));
   passed &= show_check("the same weights with FSDP and a kill", check_training(folder, {0, ranks}));
   if (can_launch_trainer()) {
@@ -183,7 +183,7 @@ Error exec_bench(const std::vector<std::string>& overrides) {
 }
 
 Result<void> run_devices(const DevicesArguments& arguments) {
-  if (const auto locked = cluster::locked_amd_gpus()) fmt::print(stderr, "teson: {}\n", *locked);
+  if (const auto locked = hosts::locked_amd_gpus()) fmt::print(stderr, "teson: {}\n", *locked);
   if (arguments.tests) return arguments.nodes > 0 ? check_nodes(arguments) : check_devices();
   return fail(arguments.benches ? exec_bench(arguments.overrides) : exec_worker({"devices"}));
 }

@@ -11,9 +11,9 @@ namespace teson::apps {
 namespace {
 
 Result<int> diff_runs(const std::array<std::string, 2>& dirs) {
-  TESON_TRY(const auto left, cluster::RecordedRun::read(dirs[0]));
-  TESON_TRY(const auto right, cluster::RecordedRun::read(dirs[1]));
-  TESON_TRY(const auto found, cluster::compare_runs(left, right));
+  TESON_TRY(const auto left, controller::RecordedRun::read(dirs[0]));
+  TESON_TRY(const auto right, controller::RecordedRun::read(dirs[1]));
+  TESON_TRY(const auto found, controller::compare_runs(left, right));
   if (found.steps == 0) {
     return fail(ErrorKind::invalid,
                 "the runs have records of no common step; restore their metrics.jsonl");

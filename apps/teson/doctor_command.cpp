@@ -61,7 +61,7 @@ class Checkup {
 };
 
 Result<std::string> answer_of(const std::vector<std::string>& command) {
-  return cluster::output_of(command, "", now() + doctor_answer_max);
+  return hosts::output_of(command, "", now() + doctor_answer_max);
 }
 
 std::string describe_system() {
@@ -89,16 +89,16 @@ Result<std::string> try_storage(const fs::path& folder) {
 
 void check_limits(Checkup& checkup) {
   static constexpr int large_job_workers = 1024;
-  checkup.show("limits", cluster::check_open_files(1, 0).map([] {
-    const auto large = cluster::check_open_files(large_job_workers, 0);
+  checkup.show("limits", hosts::check_open_files(1, 0).map([] {
+    const auto large = hosts::check_open_files(large_job_workers, 0);
     return large ? std::string("enough open files")
                  : fmt::format("with {} workers, {}", large_job_workers, large.error().message);
   }));
-  checkup.show("", cluster::memory_limit_advice(""));
+  checkup.show("", hosts::memory_limit_advice(""));
 }
 
 void check_schedulers(Checkup& checkup) {
-  for (const cluster::Launcher* launcher : cluster::launchers()) {
+  for (const hosts::Launcher* launcher : hosts::launchers()) {
     const auto commands = launcher->checkup_commands();
     const auto version = answer_of(commands.front());
     if (!version) continue;
@@ -111,42 +111,41 @@ void check_schedulers(Checkup& checkup) {
 // Only the worker and its engines are bound to one release of torch. Without them, the other
 // commands still work, so that is no problem of the installation.
 Result<std::string> check_worker(Checkup& checkup) {
-  const bool is_built = file_exists(cluster::program_folder() / "teson-worker");
-  const auto libtorch = cluster::torch_library_path();
+  const bool is_built = file_exists(hosts::program_folder() / "teson-worker");
+  const auto libtorch = hosts::torch_library_path();
   if (!is_built || (!libtorch && libtorch.error().kind == ErrorKind::invalid)) {
     checkup.show("commands",
                  fmt::format("torchrun and run work here, and launch with torch 2.7 or newer\n"
                              "train does not: {}",
                              libtorch ? "this build has no libtorch" : libtorch.error().message));
-    return cluster::has_gpu_driver() ? cluster::describe_gpus(data::choose_python(""))
-                                     : "no GPU driver";
+    return hosts::has_gpu_driver() ? hosts::describe_gpus(data::choose_python(""))
+                                   : "no GPU driver";
   }
-  const auto devices = cluster::ask_worker({"devices"}, doctor_answer_max);
+  const auto devices = hosts::ask_worker({"devices"}, doctor_answer_max);
   if (devices) checkup.show("commands", "torchrun, launch, train and run work here");
   return devices;
 }
 
 ExitStatus run_doctor(const std::string& folder) {
   Checkup checkup;
-  checkup.show("teson",
-               fmt::format("{} in '{}'", version_text, cluster::program_folder().string()));
+  checkup.show("teson", fmt::format("{} in '{}'", version_text, hosts::program_folder().string()));
   checkup.show("system", describe_system());
   checkup.show("python", answer_of({data::choose_python(""), "-c", package_listing}));
   const auto devices = check_worker(checkup);
   checkup.show("devices", devices);
-  if (cluster::count_gpus(devices.value_or("")) > 0) {
-    for (const std::string& line : cluster::describe_fabric({}))
+  if (hosts::count_gpus(devices.value_or("")) > 0) {
+    for (const std::string& line : hosts::describe_fabric({}))
       checkup.show("fabric", line);
     // It imports torch, which can take minutes on a shared file system.
     checkup.show("triton",
-                 cluster::output_of(data::python_command("teson.common.checks.triton_check"), "",
-                                    now() + 5 * doctor_answer_max));
+                 hosts::output_of(data::python_command("teson.common.checks.triton_check"), "",
+                                  now() + 5 * doctor_answer_max));
   }
   check_limits(checkup);
   checkup.show("storage", try_storage(folder));
   check_schedulers(checkup);
-  for (const auto& findings : {reliability::Examination(folder, std::chrono::hours(24)).look(),
-                               cluster::examine_gpus(0)}) {
+  for (const auto& findings :
+       {reliability::Examination(folder, std::chrono::hours(24)).look(), hosts::examine_gpus(0)}) {
     for (const auto& [is_sick, text] : findings)
       checkup.show("health", is_sick ? fail(ErrorKind::failed, text) : Result<std::string>(text));
   }

@@ -61,7 +61,7 @@ Result<void> write_model(const ExportArguments& arguments, const std::stop_token
 
 /// Returns only on failure. Only Python reads the state of a script or an actor.
 Result<void> exec_script_export(const ExportArguments& arguments,
-                                const cluster::FoundCheckpoint& found) {
+                                const controller::FoundCheckpoint& found) {
   if (is_url(found.entry.path))
     return fail(ErrorKind::invalid, "a script's checkpoint in a bucket must be downloaded first");
   std::vector<std::string> command = data::python_command("teson.launch.export.command");
@@ -78,7 +78,7 @@ bool is_scripts_run(const std::filesystem::path& folder) {
 }
 
 int run_export(ExportArguments arguments) {
-  const auto found = cluster::find_checkpoint(arguments.model);
+  const auto found = controller::find_checkpoint(arguments.model);
   if (found && job::is_script(found->config))
     return status_of(exec_script_export(arguments, *found));
   // ModelSource takes further forms, and passes over a damaged checkpoint of a run.
@@ -90,7 +90,7 @@ int run_export(ExportArguments arguments) {
     return report({ErrorKind::invalid, "--attribute: this run has only one model; leave it out"});
   if (has_selector) arguments.model = found->entry.path;
   std::stop_source interrupted;
-  const cluster::Signals signals([&](int) { interrupted.request_stop(); });
+  const controller::Signals signals([&](int) { interrupted.request_stop(); });
   const auto done = write_model(arguments, interrupted.get_token());
   const int status = status_of(done);
   return !done && interrupted.stop_requested() ? ExitStatus::interrupted : status;

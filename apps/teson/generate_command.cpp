@@ -30,7 +30,7 @@ struct GenerateArguments {
 };
 
 Result<std::filesystem::path> download_model(const std::string& name) {
-  TESON_TRY(const auto folder, cluster::download({.name = name}, {}));
+  TESON_TRY(const auto folder, controller::download({.name = name}, {}));
   const bool has_index = file_exists(folder / weights::index_file);
   if (!has_index && file_exists(folder / weights::tensors_file)) return folder;
   TESON_TRY(const auto source, weights::ModelSource::open_without_weights(folder));
@@ -41,11 +41,11 @@ Result<std::filesystem::path> download_model(const std::string& name) {
     config.batch.sequence_length = 1;
     TESON_TRY_VOID(weights::check_causal_lm(config, folder, {}));
   }
-  return cluster::download({.name = name, .revision = folder.filename(), .weights = true}, {});
+  return controller::download({.name = name, .revision = folder.filename(), .weights = true}, {});
 }
 
 Result<void> run_generate(GenerateArguments arguments) {
-  if (contains(arguments.checkpoint, '/') && cluster::is_hub_name(arguments.checkpoint)) {
+  if (contains(arguments.checkpoint, '/') && controller::is_hub_name(arguments.checkpoint)) {
     TESON_TRY(arguments.checkpoint, download_model(arguments.checkpoint));
   }
   std::error_code code;

@@ -22,7 +22,7 @@ struct GraphArguments {
 
 Result<void> run_graph(const GraphArguments& arguments) {
   TESON_TRY(const auto config, load_job(arguments.file, arguments.overrides));
-  TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::graph}));
+  TESON_TRY(const auto resolved, controller::resolve_job(config, {controller::Purpose::graph}));
   if (const auto& error = resolved->base_model_error)
     console::tell_message("this shows [model], not train.init_from: " + error->message, "warning");
   TESON_TRY_VOID(job::require(resolved->config, job::Feature::graph_command));

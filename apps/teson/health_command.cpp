@@ -27,16 +27,16 @@ int run_health(const HealthArguments& arguments) {
   reliability::Examination examination(arguments.folder, std::chrono::hours(arguments.hours));
   auto findings = examination.look();
   for (const auto& more :
-       {reliability::NetworkCounters().look(), cluster::examine_gpus(arguments.gpus)})
+       {reliability::NetworkCounters().look(), hosts::examine_gpus(arguments.gpus)})
     append(findings, more);
   if (arguments.test) {
-    if (const auto finding = cluster::admit_gpus(std::max(arguments.gpus, 1)))
+    if (const auto finding = hosts::admit_gpus(std::max(arguments.gpus, 1)))
       findings.push_back(*finding);
   }
   for (const auto& finding : findings) {
     fmt::print("{}: {}\n", finding.is_sick ? "sick" : "note", finding.text);
     is_sick |= finding.is_sick;
-    if (finding.text.starts_with(cluster::gpus_not_checked)) caveat = ", as far as it was checked";
+    if (finding.text.starts_with(hosts::gpus_not_checked)) caveat = ", as far as it was checked";
   }
   if (!is_sick) fmt::print("{} is healthy{}\n", host_name(), caveat);
   return is_sick ? ExitStatus::failed : ExitStatus::done;

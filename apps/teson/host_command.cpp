@@ -69,7 +69,7 @@ constexpr const char* by_input = "-";
 constexpr std::size_t line_bytes_max = 1024;
 
 Result<Owner> read_owner() {
-  const auto given = take_variable(cluster::owner_variable);
+  const auto given = take_variable(hosts::owner_variable);
   std::string line = given ? *given + '\n' : "";
   for (char byte = 0; !line.ends_with('\n') && line.size() < line_bytes_max &&
                       ::read(STDIN_FILENO, &byte, 1) == 1;)
@@ -80,7 +80,7 @@ Result<Owner> read_owner() {
 }
 
 Owner at_address(const std::string& address) {
-  return {address, cluster::variable(cluster::secret_variable)};
+  return {address, hosts::variable(hosts::secret_variable)};
 }
 
 // An address, or the folder of a run, where its controller has left its own. Each controller of the
@@ -127,24 +127,23 @@ Result<std::unique_ptr<actor::HostServer>> serve(const Owner& owner, const HostA
   actor::HostAgentOptions options;
   TESON_TRY(options.address, net::Address::parse(owner.address));
   options.secret = owner.secret;
-  if (const auto name = cluster::own_launcher().node_name(); !name.empty()) options.name = name;
+  if (const auto name = hosts::own_launcher().node_name(); !name.empty()) options.name = name;
   if (!arguments.name.empty()) options.name = arguments.name;
-  cluster::AllocationPlace place;
+  hosts::AllocationPlace place;
   if (arguments.rank) place = {arguments.join, *arguments.rank};
   options.serve = [&flags, place](actor::Proc& proc) {
-    proc.serve<cluster::AllocationMember>([&flags, place](const actor::ProcContext&) {
-      return std::make_unique<cluster::AllocationMember>(place, flags.is_dismissed);
+    proc.serve<hosts::AllocationMember>([&flags, place](const actor::ProcContext&) {
+      return std::make_unique<hosts::AllocationMember>(place, flags.is_dismissed);
     });
-    proc.serve<cluster::torchrun::JobEnd>([&](const actor::ProcContext&) {
-      return std::make_unique<cluster::torchrun::JobEnd>(flags.job_status);
+    proc.serve<torchrun::JobEnd>([&](const actor::ProcContext&) {
+      return std::make_unique<torchrun::JobEnd>(flags.job_status);
     });
-    proc.serve<cluster::HostFiles>(
-        [](const actor::ProcContext&) { return std::make_unique<cluster::OwnFiles>(); });
-    proc.serve<cluster::DeepCheckRunner>([&](const actor::ProcContext&) {
-      return std::make_unique<cluster::DeepCheckRunner>(proc);
-    });
-    proc.serve<cluster::MachineHealth>([&](const actor::ProcContext&) {
-      return std::make_unique<cluster::OwnHealth>(proc, flags.leaves);
+    proc.serve<hosts::HostFiles>(
+        [](const actor::ProcContext&) { return std::make_unique<hosts::OwnFiles>(); });
+    proc.serve<hosts::DeepCheckRunner>(
+        [&](const actor::ProcContext&) { return std::make_unique<hosts::DeepCheckRunner>(proc); });
+    proc.serve<hosts::MachineHealth>([&](const actor::ProcContext&) {
+      return std::make_unique<hosts::OwnHealth>(proc, flags.leaves);
     });
   };
   options.say = say;
@@ -173,12 +172,12 @@ class Deputy {
   void look(const std::string& owner) {
     if (const auto dir = find_dir_ ? find_dir_() : paths_.dir; dir != paths_.dir) {
       paths_.dir = dir;
-      lease_ = cluster::LeaseWatch(paths_);
+      lease_ = controller::LeaseWatch(paths_);
     }
     if (!owner.empty() && std::exchange(find_dir_, {})) service_.on_first_controller();
     if (!owner.empty() && address_.empty())
-      address_ = cluster::successor_address(owner).value_or("");
-    if (!owner.empty()) may_claim_until_ = now() + cluster::LeaseWatch::claim_window;
+      address_ = controller::successor_address(owner).value_or("");
+    if (!owner.empty()) may_claim_until_ = now() + controller::LeaseWatch::claim_window;
     // Thousands of agents should not keep a file server busy while all is well.
     if (owner.empty() || !lease_.has_seen_holder()) lease_.look();
   }
@@ -198,19 +197,19 @@ class Deputy {
         lease_.has_seen_holder() && !address_.empty() ? lease_.claim() : std::nullopt;
     if (!claimed) return {};
     server.reset();
-    return cluster::become_controller(paths_, *claimed, address_);
+    return controller::become_controller(paths_, *claimed, address_);
   }
   void give_up() const {
     const auto summary = job::read_summary(paths_.summary());
     if (!lease_.is_held())
-      cluster::own_launcher().release_orphaned_job(!summary || summary->status != "completed");
+      hosts::own_launcher().release_orphaned_job(!summary || summary->status != "completed");
   }
 
  private:
   const TorchrunService& service_;
   std::function<std::filesystem::path()> find_dir_;  // until it has met its controller
   job::RunPaths paths_;
-  cluster::LeaseWatch lease_{paths_};
+  controller::LeaseWatch lease_{paths_};
   std::string address_;
   Instant may_claim_until_{};
 };
@@ -246,8 +245,8 @@ int serve_allocation(const HostArguments& arguments) {
   const sigset_t ending = block_ending_signals(false);
   AgentFlags flags;
   std::unique_ptr<actor::HostServer> server;
-  std::optional<cluster::Attachment> served;
-  cluster::VariableChanges undoing;
+  std::optional<hosts::Attachment> served;
+  hosts::VariableChanges undoing;
   std::string problem;
   Instant program_seen = now();
   do {
@@ -259,7 +258,7 @@ int serve_allocation(const HostArguments& arguments) {
       continue;
     }
     if (flags.leaves) break;
-    if (const auto found = cluster::read_attachment(arguments.join); !found) {
+    if (const auto found = hosts::read_attachment(arguments.join); !found) {
       server.reset();
       served.reset();
       if (std::exchange(problem, found.error().message) != found.error().message)
@@ -267,8 +266,8 @@ int serve_allocation(const HostArguments& arguments) {
     } else if (*found != served || is_dismissed) {
       // No other thread reads the environment once the server is gone.
       server.reset();
-      cluster::change_variables(undoing);
-      undoing = cluster::change_variables(found->variables);
+      hosts::change_variables(undoing);
+      undoing = hosts::change_variables(found->variables);
       auto started = serve({found->address, found->secret}, arguments, flags);
       if (!started) say("cannot serve this program: " + started.error().message);
       if (started) server = std::move(*started);
@@ -277,7 +276,7 @@ int serve_allocation(const HostArguments& arguments) {
     if (arguments.give_up_s > 0 &&
         now() > program_seen + std::chrono::seconds(arguments.give_up_s)) {
       say(fmt::format("ending, since no program has used this host for {} s", arguments.give_up_s));
-      cluster::own_launcher().release_orphaned_job(false);
+      hosts::own_launcher().release_orphaned_job(false);
       return nobody_came;
     }
   } while (!is_ended_by_signal(ending, server.get(), flags));
@@ -300,11 +299,11 @@ int run_host(const HostArguments& arguments) {
   }
   const sigset_t ending = block_ending_signals(is_started_by_run);
 
-  cluster::publish_gpus();
+  hosts::publish_gpus();
   AgentFlags flags;
   int give_up_s = arguments.give_up_s;
   std::unique_ptr<actor::HostServer> server;
-  const auto watch_lost_nodes = cluster::own_launcher().lost_node_watch();
+  const auto watch_lost_nodes = hosts::own_launcher().lost_node_watch();
   Deputy deputy(arguments);
   Owner served;
   std::string problem;

@@ -98,7 +98,7 @@ struct InitArguments {
   std::vector<std::string> corpus = {"builtin:tiny"};
 };
 
-std::string job_text(const InitArguments& arguments, const cluster::WorkerChoice& choice) {
+std::string job_text(const InitArguments& arguments, const controller::WorkerChoice& choice) {
   const std::string settings = fmt::format(
       fmt::runtime(arguments.model.empty() ? pretraining_settings : fine_tuning_settings),
       fmt::arg("model", job::toml_value(arguments.model)), fmt::arg("lanes", choice.lanes),
@@ -111,23 +111,23 @@ std::string job_text(const InitArguments& arguments, const cluster::WorkerChoice
       fmt::arg("share", choice.shards > 1 ? R"("weights")" : R"("update")"));
 }
 
-cluster::Hardware find_hardware() {
-  cluster::Hardware hardware{.cores = job::usable_cores(), .memory_bytes = job::usable_memory()};
-  const std::string gpus = cluster::list_gpus();
-  hardware.gpus = cluster::count_gpus(gpus);
+controller::Hardware find_hardware() {
+  controller::Hardware hardware{.cores = job::usable_cores(), .memory_bytes = job::usable_memory()};
+  const std::string gpus = hosts::list_gpus();
+  hardware.gpus = hosts::count_gpus(gpus);
   const auto smallest_known =
       std::ranges::min(plan::devices().subspan(1), {}, &plan::Device::capacity_bytes);
   hardware.gpu_bytes =
-      cluster::gpu_bytes_per_worker(gpus, hardware.gpus).value_or(smallest_known.capacity_bytes);
+      hosts::gpu_bytes_per_worker(gpus, hardware.gpus).value_or(smallest_known.capacity_bytes);
   return hardware;
 }
 
 // The file gets plain numbers, so that it means the same run on every machine.
-cluster::WorkerChoice fit_to_machine(job::Config config) {
-  const cluster::Hardware hardware = find_hardware();
+controller::WorkerChoice fit_to_machine(job::Config config) {
+  const controller::Hardware hardware = find_hardware();
   config.train.device = hardware.gpus > 0 ? job::DeviceKind::cuda : job::DeviceKind::cpu;
   const auto resolved =
-      cluster::resolve_job(config, {cluster::Purpose::plan, {.start_anew = true}});
+      controller::resolve_job(config, {controller::Purpose::plan, {.start_anew = true}});
   std::optional<plan::Model> model;
   if (const auto error = resolved ? (*resolved)->base_model_error : resolved.error()) {
     fmt::print(
@@ -138,7 +138,7 @@ cluster::WorkerChoice fit_to_machine(job::Config config) {
     config = (*resolved)->config;
     model = (*resolved)->model->model;
   }
-  const auto choice = cluster::choose_workers(config, model, hardware);
+  const auto choice = controller::choose_workers(config, model, hardware);
   fmt::print("for {}: {} of {}{}\n",
              hardware.gpus > 0
                  ? counted(hardware.gpus, "GPU")
@@ -161,14 +161,14 @@ Result<void> write_job(const InitArguments& arguments) {
     return fail(ErrorKind::invalid, "'{}' exists already; name another file: teson init FILE",
                 arguments.file);
   }
-  const cluster::WorkerChoice least{.lanes = arguments.model.empty() ? 4 : 2};
+  const controller::WorkerChoice least{.lanes = arguments.model.empty() ? 4 : 2};
   TESON_TRY(const auto config, job::parse_config(job_text(arguments, least), arguments.file));
   const std::string text = job_text(arguments, fit_to_machine(config));
   TESON_TRY_VOID(job::parse_config(text, arguments.file));
   if (path.has_parent_path()) TESON_TRY_VOID(make_folders(path.parent_path()));
   TESON_TRY_VOID(write_file_atomic(std::filesystem::absolute(path), text));
   fmt::print("wrote '{}'. Next: teson train {}\n", arguments.file,
-             cluster::shell_word(arguments.file));
+             hosts::shell_word(arguments.file));
   if (arguments.corpus == InitArguments().corpus)
     fmt::print("It trains on a toy text until you set data.corpus.\n");
   return {};

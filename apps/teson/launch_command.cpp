@@ -97,13 +97,13 @@ bool asks_for_sharding(const std::vector<std::string>& command) {
   });
 }
 
-Result<void> check_libraries(const job::Config& config, const cluster::SessionOptions& options) {
-  const auto python = cluster::model_python(config);
+Result<void> check_libraries(const job::Config& config, const controller::SessionOptions& options) {
+  const auto python = hosts::model_python(config);
   if (!python || options.on || options.hosts.container) return {};
   auto words = data::python_command("teson.launch.preflight", python->string());
   append(words, config.script.command);
   // A Python that does not work here may be meant for other hosts, whose workers check again.
-  const std::string problem = cluster::output_of(words).value_or("");
+  const std::string problem = hosts::output_of(words).value_or("");
   const std::size_t mark = problem.find("refused: ");
   if (mark == std::string::npos) return {};
   return fail(ErrorKind::invalid, problem.substr(problem.find(' ', mark) + 1));
@@ -189,7 +189,7 @@ Result<job::Config> script_job(LaunchArguments& arguments, std::vector<std::stri
       "run.name = \"{}\"\nscript.command = {}\nscript.lanes = {}\nbatch.lanes = 1024\n"
       "train.steps = {}\ncluster.replicas = 1\ntrain.seed = {}\n",
       name, job::toml_value(command), arguments.lanes.value_or(1), job::steps_unknown,
-      arguments.session.hosts.are_borrowed ? job::Config().train.seed : cluster::unseeded);
+      arguments.session.hosts.are_borrowed ? job::Config().train.seed : controller::unseeded);
   TESON_TRY(auto config, job::parse_config(defaults, "the command line", arguments.overrides));
   if (!arguments.run_dir.empty()) config.run.dir = arguments.run_dir;
   if (config.run.dir.empty() && config.run.name == name) name_after_job_file(config);
@@ -204,15 +204,15 @@ Result<void> print_peak_memory(const job::Config& config) {
     fmt::print("# its memory is unknown, since the estimate covers only replicas and shards\n");
     return {};
   }
-  TESON_TRY(const auto python, cluster::model_python(config));
-  TESON_TRY(const auto folder, cluster::make_temporary_folder("teson-dry-run"));
+  TESON_TRY(const auto python, hosts::model_python(config));
+  TESON_TRY(const auto folder, controller::make_temporary_folder("teson-dry-run"));
   auto words = data::python_command("teson.launch.dry_run.main", python.string());
   append(words, {folder.string(), std::to_string(config.cluster.replicas),
                  std::to_string(config.cluster.shards), std::to_string(config.script.lanes),
                  std::to_string(config.cluster.prefetch_mb.value_or(0))});
   append(words, config.script.command);
   std::fflush(stdout);
-  const auto estimate = cluster::output_of(words);
+  const auto estimate = hosts::output_of(words);
   std::error_code code;
   std::filesystem::remove_all(folder, code);
   return estimate.map([](const std::string& text) { fmt::print("{}\n", text); });
@@ -221,12 +221,12 @@ Result<void> print_peak_memory(const job::Config& config) {
 Result<int> launch(LaunchArguments& arguments) {
   TESON_TRY(const auto config, script_job(arguments, arguments.parser->remaining()));
   if (arguments.debug) {
-    TESON_TRY(const auto folder, cluster::prepare_debugging(config, arguments.session));
-    return fail(cluster::exec_debugging(folder));
+    TESON_TRY(const auto folder, controller::prepare_debugging(config, arguments.session));
+    return fail(controller::exec_debugging(folder));
   }
-  const cluster::SessionOptions& options = arguments.session;
-  if (arguments.check) return cluster::check_script(config, options);
-  TESON_TRY(const auto status, cluster::run_session(config, options));
+  const controller::SessionOptions& options = arguments.session;
+  if (arguments.check) return controller::check_script(config, options);
+  TESON_TRY(const auto status, controller::run_session(config, options));
   // With --on or --container, the script and its Python may exist only there.
   if (options.dry_run && !options.on && !options.hosts.container)
     TESON_TRY_VOID(print_peak_memory(config));

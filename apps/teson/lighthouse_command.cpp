@@ -50,7 +50,7 @@ Result<std::unique_ptr<quorum::LighthouseServer>> serve_job(net::Loop& loop,
   quorum::LighthouseOptions options;
   TESON_TRY(options.address, net::Address::parse(arguments.job_bind));
   options.job = arguments.job;
-  if (const char* secret = std::getenv(cluster::secret_variable)) options.secret = secret;
+  if (const char* secret = std::getenv(hosts::secret_variable)) options.secret = secret;
   options.heartbeat = std::chrono::milliseconds(arguments.heartbeat_ms);
   options.replicas_expected = arguments.replicas;
   options.replicas_min = static_cast<std::int32_t>(arguments.torchft.min_replicas);

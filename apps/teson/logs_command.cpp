@@ -46,7 +46,7 @@ std::optional<int> rank_of(const std::string& stem) {
 }
 
 /// The logs that are wanted: those of the ranks by number, then the others by name.
-Result<std::vector<cluster::LogFile>> open_logs(const LogsArguments& arguments) {
+Result<std::vector<hosts::LogFile>> open_logs(const LogsArguments& arguments) {
   const job::RunPaths paths{arguments.run};
   std::map<int, std::filesystem::path> ranks;
   std::map<std::string, std::filesystem::path> others;
@@ -65,7 +65,7 @@ Result<std::vector<cluster::LogFile>> open_logs(const LogsArguments& arguments) 
     return fail(ErrorKind::invalid,
                 fmt::format("there is no run at '{}': {}", arguments.run, code.message()));
   }
-  std::vector<cluster::LogFile> files;
+  std::vector<hosts::LogFile> files;
   std::vector<int> known;
   for (const auto& [rank, path] : ranks) {
     known.push_back(rank);
@@ -91,13 +91,13 @@ bool print(const std::string& line) {
 }
 
 /// What the files have now, each line after its file's label. Whether it could be printed.
-bool print_all(std::vector<cluster::LogFile>& files, std::size_t tail, bool cut) {
+bool print_all(std::vector<hosts::LogFile>& files, std::size_t tail, bool cut) {
   std::size_t columns = 0;
-  for (const cluster::LogFile& file : files)
+  for (const hosts::LogFile& file : files)
     columns = std::max(columns, file.label().size());
   std::deque<std::string> last;
-  while (const auto next = cluster::next_line(files, cut)) {
-    cluster::LogFile& file = files[*next];
+  while (const auto next = hosts::next_line(files, cut)) {
+    hosts::LogFile& file = files[*next];
     std::string line =
         console::shown(fmt::format("{:>{}} | {}\n", file.label(), columns, file.peek(cut)->text));
     file.pop();
@@ -116,7 +116,7 @@ Result<void> run_logs(const LogsArguments& arguments) {
   if (!print_all(files, arguments.tail, !arguments.follow)) return {};
   for (int round = 0; arguments.follow; ++round) {
     const bool goes_on =
-        round % run_look_every != 0 || cluster::is_running(arguments.run).value_or(false);
+        round % run_look_every != 0 || controller::is_running(arguments.run).value_or(false);
     if (goes_on) std::this_thread::sleep_for(follow_interval);
     // What was written before the end is there by now.
     if (!print_all(files, tail_max, !goes_on) || !goes_on) break;

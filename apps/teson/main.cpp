@@ -148,7 +148,7 @@ int run(int argc, char** argv) {
   std::signal(SIGPIPE, SIG_IGN);
   std::signal(SIGXFSZ, SIG_IGN);  // a file above `ulimit -f` is an error of its write
   std::signal(SIGCHLD, SIG_DFL);  // whoever started us may have ignored it
-  cluster::raise_limits();
+  hosts::raise_limits();
   CLI::App app{
       "Fault-tolerant, deterministic training of large language models.\n"
       "Exit status: 0 success, 1 failure, 2 usage error, 130 interrupted (1 under teson torchrun).",
@@ -178,7 +178,7 @@ int run(int argc, char** argv) {
     return apps::ExitStatus::user_error;
   } catch (const std::exception& error) {
     // Standard output that is closed or full; no memory, or no thread.
-    return apps::report({ErrorKind::failed, error.what() + cluster::memory_limit_advice()});
+    return apps::report({ErrorKind::failed, error.what() + hosts::memory_limit_advice()});
   }
   return commands.status;
 }

@@ -37,12 +37,12 @@ std::vector<std::string> device_names() {
 // What `teson train` would use on this machine.
 Result<plan::Device> local_device(const job::Config& config) {
   const bool needs_gpu = config.train.device == job::DeviceKind::cuda;
-  const std::string gpus = config.train.device != job::DeviceKind::cpu ? cluster::list_gpus() : "";
-  if (cluster::count_gpus(gpus) > 0) {
+  const std::string gpus = config.train.device != job::DeviceKind::cpu ? hosts::list_gpus() : "";
+  if (hosts::count_gpus(gpus) > 0) {
     const plan::Device* const product = plan::find_product(gpus);
     if (product == nullptr || product->name.empty())
       console::tell_message("this GPU's speed is unknown, so times are an H100's", "warning");
-    return plan::planned_gpu(product, cluster::gpu_bytes_per_worker(gpus, 1));
+    return plan::planned_gpu(product, hosts::gpu_bytes_per_worker(gpus, 1));
   }
   if (!needs_gpu) return plan::devices().front();
   return fail(ErrorKind::invalid,
@@ -57,7 +57,7 @@ Result<void> run_plan(const PlanArguments& arguments) {
   TESON_TRY(const auto device, arguments.device.empty() ? local_device(config) : *named);
   config.train.device = device.is_gpu() ? job::DeviceKind::cuda : job::DeviceKind::cpu;
   if (arguments.link) config.cluster.link_gbps = arguments.link;
-  TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::plan}));
+  TESON_TRY(const auto resolved, controller::resolve_job(config, {controller::Purpose::plan}));
   if (const auto& error = resolved->base_model_error)
     console::tell_message("this plans [model], not train.init_from: " + error->message, "warning");
   const plan::Plan made =

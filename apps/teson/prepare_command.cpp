@@ -25,7 +25,7 @@ struct PrepareArguments {
 
 Result<void> show_samples(const job::Config& config, const data::PreparedCorpus& corpus,
                           const PrepareArguments& arguments) {
-  TESON_TRY(const auto sampler, cluster::row_sampler(config, corpus));
+  TESON_TRY(const auto sampler, controller::row_sampler(config, corpus));
   const auto count = std::min<std::uint64_t>(arguments.show, sampler.samples());
   for (std::uint64_t number = 0; number < count; ++number) {
     TESON_TRY(const auto row, sampler.read(number, 0, 0));
@@ -48,10 +48,10 @@ Result<void> run_prepare(const PrepareArguments& arguments) {
     fmt::print("batches: from {}\n", job::batch_source(config));
     return {};
   }
-  TESON_TRY(const auto resolved, cluster::resolve_job(config, {cluster::Purpose::prepare}));
+  TESON_TRY(const auto resolved, controller::resolve_job(config, {controller::Purpose::prepare}));
   const auto& [corpus, report] = *resolved->corpus;
   // Samples are shown even if there are too few to train on.
-  const auto fitted = cluster::check_corpus(resolved->config, corpus);
+  const auto fitted = controller::check_corpus(resolved->config, corpus);
   fmt::print(arguments.json ? stderr : stdout, "{}{}", report, fitted ? fitted->report : "");
   const auto shown =
       arguments.show > 0 ? show_samples(resolved->config, corpus, arguments) : Result<void>{};

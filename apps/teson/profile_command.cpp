@@ -16,8 +16,8 @@ namespace {
 constexpr Duration profile_wait = std::chrono::days(7);
 
 Result<void> print_profile(const std::string& run) {
-  TESON_TRY(const std::string job, cluster::training_run(run));
-  TESON_TRY(const auto line, cluster::ask_admin(job, R"({"what": "profile"})", profile_wait));
+  TESON_TRY(const std::string job, controller::training_run(run));
+  TESON_TRY(const auto line, controller::ask_admin(job, R"({"what": "profile"})", profile_wait));
   TESON_TRY(const auto json, parse_json(line));
   fmt::print("{}", json.value("profile", ""));
   return {};

@@ -28,11 +28,11 @@ struct PsArguments {
 };
 
 Result<std::string> look(const PsArguments& arguments) {
-  TESON_TRY(auto answer, cluster::ask_admin(arguments.run, R"({"what": "ps"})", answer_wait));
+  TESON_TRY(auto answer, controller::ask_admin(arguments.run, R"({"what": "ps"})", answer_wait));
   if (arguments.json) return answer + "\n";
-  TESON_TRY(const std::string processes, cluster::ps_text(answer));
+  TESON_TRY(const std::string processes, controller::ps_text(answer));
   std::string text = report::progress_text({arguments.run}) + processes;
-  for (const auto& [name, run] : cluster::replicated_runs(arguments.run)) {
+  for (const auto& [name, run] : controller::replicated_runs(arguments.run)) {
     const auto own = look({.run = run});
     text += fmt::format("\nreplicated actor {}, in '{}'\n{}", name, run,
                         own ? *own : own.error().message + "\n");

@@ -12,16 +12,16 @@
 namespace teson::apps {
 namespace {
 
-struct ReplayArguments : cluster::ReplayRequest {
+struct ReplayArguments : controller::ReplayRequest {
   bool json = false, debug = false;
 };
 
 Result<void> replay(const ReplayArguments& arguments) {
   if (arguments.debug) {
-    TESON_TRY(const auto folder, cluster::prepare_debugging_step(arguments));
-    return fail(cluster::exec_debugging(folder));
+    TESON_TRY(const auto folder, controller::prepare_debugging_step(arguments));
+    return fail(controller::exec_debugging(folder));
   }
-  TESON_TRY(const auto explanation, cluster::replay_step(arguments));
+  TESON_TRY(const auto explanation, controller::replay_step(arguments));
   fmt::print("{}", arguments.json ? explanation.json + "\n" : explanation.text);
   std::fflush(stdout);
   if (explanation.difference.empty()) return {};

@@ -24,7 +24,7 @@ struct ReportArguments {
 Result<void> run_report(const ReportArguments& arguments) {
   std::vector<fs::path> runs;
   for (const std::string& run : arguments.runs) {
-    TESON_TRY(const std::string job, cluster::training_run(run));
+    TESON_TRY(const std::string job, controller::training_run(run));
     runs.emplace_back(job);
   }
   if (!arguments.prometheus.empty()) {
@@ -33,7 +33,7 @@ Result<void> run_report(const ReportArguments& arguments) {
     TESON_TRY(const std::string text, report::prometheus_text(runs.front()));
     return write_file_atomic(arguments.prometheus, text);
   }
-  TESON_TRY(const std::string page, report::make_page(runs, cluster::shell_command));
+  TESON_TRY(const std::string page, report::make_page(runs, hosts::shell_command));
   fs::path output = arguments.output;
   if (output.empty()) {
     const fs::path own = job::RunPaths{runs.front()}.report();

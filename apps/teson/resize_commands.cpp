@@ -24,17 +24,18 @@ constexpr Duration resize_poll_interval = std::chrono::milliseconds(200);
 
 struct ResizeArguments {
   std::string run;
-  cluster::SizeRequest request;
+  controller::SizeRequest request;
   bool no_wait = false;
   bool json = false;
 };
 
-Result<cluster::JobSize> ask_size(const std::string& run, const cluster::SizeRequest& request) {
-  return cluster::ask_admin(run, to_json(request), resize_answer_wait)
-      .and_then(cluster::parse_size_response);
+Result<controller::JobSize> ask_size(const std::string& run,
+                                     const controller::SizeRequest& request) {
+  return controller::ask_admin(run, to_json(request), resize_answer_wait)
+      .and_then(controller::parse_size_response);
 }
 
-std::string size_text(const cluster::JobSize& size) {
+std::string size_text(const controller::JobSize& size) {
   std::string text =
       fmt::format("{} wanted: {} training", counted(size.replicas, "replica"), size.training);
   if (size.starting > 0) text += fmt::format(", {} starting", size.starting);
@@ -46,7 +47,7 @@ std::string size_text(const cluster::JobSize& size) {
 
 // Sends the request, waits until no replica is starting or leaving, and prints the job's size.
 Result<void> change_size(ResizeArguments arguments) {
-  TESON_TRY(arguments.run, cluster::training_run(arguments.run));
+  TESON_TRY(arguments.run, controller::training_run(arguments.run));
   auto first = ask_size(arguments.run, arguments.request);
   if (!first && first.error().kind == ErrorKind::disconnected) {
     return fail(ErrorKind::invalid,
@@ -54,16 +55,16 @@ Result<void> change_size(ResizeArguments arguments) {
                 "on the host of its controller, once it has started its workers",
                 arguments.run);
   }
-  TESON_TRY(cluster::JobSize size, std::move(first));
+  TESON_TRY(controller::JobSize size, std::move(first));
   const int wanted = size.replicas;
-  const bool drains = arguments.request.what == cluster::SizeRequest::What::drain;
+  const bool drains = arguments.request.what == controller::SizeRequest::What::drain;
   const std::size_t drained = drains ? size.drained.size() : 0;
   for (std::string told; !arguments.no_wait && size.starting + size.leaving > 0;) {
     if (size_text(size) != told && !arguments.json) console::tell(told = size_text(size));
     std::this_thread::sleep_for(resize_poll_interval);
     TESON_TRY(size, ask_size(arguments.run, {}));
   }
-  fmt::print("{}", arguments.json ? *cluster::size_response(size) + "\n" : size_text(size));
+  fmt::print("{}", arguments.json ? *controller::size_response(size) + "\n" : size_text(size));
   if (size.drained.size() < drained) {
     return fail(ErrorKind::failed,
                 "the drain was cancelled: a successor could not start, or it was undone. The job's "
@@ -88,7 +89,7 @@ void add_scale(Commands& commands) {
   auto [command, arguments] = commands.add(
       "scale", "Change a running job's number of replicas, without a restart or a different result",
       change_size);
-  arguments->request.what = cluster::SizeRequest::What::scale;
+  arguments->request.what = controller::SizeRequest::What::scale;
   add_resize_options(*command, *arguments);
   command
       ->add_option("--replicas", arguments->request.replicas,
@@ -101,7 +102,7 @@ void add_drain(Commands& commands) {
   auto [command, arguments] = commands.add(
       "drain", "Move a running job's replicas off a host at a step boundary, and stop using it",
       change_size);
-  using enum cluster::SizeRequest::What;
+  using enum controller::SizeRequest::What;
   arguments->request.what = drain;
   add_resize_options(*command, *arguments);
   command->add_option("host", arguments->request.host, "Host name, as teson ps lists it")

@@ -32,39 +32,39 @@ struct RunArguments {
   bool is_module = false;
   bool aliases_monarch = false;
   int restarts_max = 0;
-  cluster::HostsWanted hosts;
+  hosts::HostsWanted hosts;
   double heartbeat_s = to_seconds(actor::default_heartbeat);
-  cluster::SparePolicy spares;
-  std::shared_ptr<const cluster::Launcher> on;
+  hosts::SparePolicy spares;
+  std::shared_ptr<const hosts::Launcher> on;
   bool print = false;
 };
 
-const char* without_spare(const cluster::SparePolicy& policy) {
+const char* without_spare(const hosts::SparePolicy& policy) {
   return policy.may_share ? "share" : "fail";
 }
 
 // The options with which the cluster runs this command again.
 std::string options_for_cluster(const RunArguments& arguments) {
-  const cluster::HostsWanted& hosts = arguments.hosts;
+  const hosts::HostsWanted& hosts = arguments.hosts;
   std::string options = fmt::format(
       "--health={} --heartbeat={} --spare-timeout={} --without-spare={}", enum_name(hosts.health),
       arguments.heartbeat_s, arguments.spares.timeout_s, without_spare(arguments.spares));
   if (const int gpus = arguments.on->gpus_per_node(hosts); gpus > 0)
     options += fmt::format(" --gpus-per-node={}", gpus);
   for (const std::string& word : hosts.deep_check.words())
-    options += " " + cluster::shell_word(word);
+    options += " " + hosts::shell_word(word);
   if (arguments.restarts_max > 0)
     options += fmt::format(" --max-restarts={}", arguments.restarts_max);
   if (arguments.is_module) options += " -m";
   if (arguments.aliases_monarch) options += " --monarch";
-  if (!hosts.interface.empty()) options += " --interface=" + cluster::shell_word(hosts.interface);
+  if (!hosts.interface.empty()) options += " --interface=" + hosts::shell_word(hosts.interface);
   return options;
 }
 
 Result<void> submit_script(const RunArguments& arguments) {
   const std::filesystem::path script = arguments.command.front();
-  cluster::Submission submission{.hosts = arguments.hosts,
-                                 .words = {arguments.command.begin() + 1, arguments.command.end()}};
+  hosts::Submission submission{.hosts = arguments.hosts,
+                               .words = {arguments.command.begin() + 1, arguments.command.end()}};
   auto& program = submission.program.emplace();
   program.options = options_for_cluster(arguments);
   if (arguments.is_module) {
@@ -75,7 +75,7 @@ Result<void> submit_script(const RunArguments& arguments) {
     submission.config.run.name = script.stem();
     TESON_TRY(program.source, read_file(script, script_bytes_max));
   }
-  submission.digest = hash64(program.source + cluster::shell_command(submission.words));
+  submission.digest = hash64(program.source + hosts::shell_command(submission.words));
   if (arguments.print) {
     TESON_TRY(const auto text, arguments.on->describe(submission));
     fmt::print("{}", text);
@@ -90,22 +90,22 @@ Result<void> submit_script(const RunArguments& arguments) {
   return job->follow({});
 }
 
-Result<void> check_run_hosts(cluster::HostsWanted hosts) {
+Result<void> check_run_hosts(hosts::HostsWanted hosts) {
   if (!hosts.listen.empty() && hosts.count == 0 && hosts.names.empty())
     return fail(ErrorKind::invalid, "--listen: say how many hosts to wait for (--nodes)");
   if (hosts.count == 0)
-    hosts.count = hosts.names.empty() ? cluster::own_launcher().nodes()
-                                      : static_cast<int>(hosts.names.size());
-  TESON_TRY_VOID(cluster::check_hosts(hosts));
-  if (!hosts.interface.empty()) TESON_TRY_VOID(cluster::listen_address(hosts));
+    hosts.count =
+        hosts.names.empty() ? hosts::own_launcher().nodes() : static_cast<int>(hosts.names.size());
+  TESON_TRY_VOID(hosts::check_hosts(hosts));
+  if (!hosts.interface.empty()) TESON_TRY_VOID(hosts::listen_address(hosts));
   return {};
 }
 
 /// Sets the variables of --env and --interface, and returns their names, which procs get too.
-std::vector<std::string> export_variables(const cluster::HostsWanted& hosts) {
-  auto variables = cluster::named_variables(hosts.variables);
+std::vector<std::string> export_variables(const hosts::HostsWanted& hosts) {
+  auto variables = hosts::named_variables(hosts.variables);
   const auto add_default = [&](const char* name, const std::string& value) {
-    const std::string own = cluster::variable(name);
+    const std::string own = hosts::variable(name);
     variables.emplace(name, own.empty() ? value : own);
   };
   if (!hosts.interface.empty()) {
@@ -123,7 +123,7 @@ std::vector<std::string> export_variables(const cluster::HostsWanted& hosts) {
 std::string python_path(bool aliases_monarch) {
   const std::filesystem::path package_parent = data::python_package_parent();
   std::string path = package_parent.string();
-  if (const std::string others = cluster::variable("PYTHONPATH"); !others.empty())
+  if (const std::string others = hosts::variable("PYTHONPATH"); !others.empty())
     path = fmt::format("{}:{}", others, path);
   if (!aliases_monarch) return path;
   return fmt::format("{}:{}", (package_parent / "teson/monarch/site").string(), path);
@@ -131,11 +131,11 @@ std::string python_path(bool aliases_monarch) {
 
 /// Returns only on failure. python/teson/actor/process.py reads TESON_ACTOR_HOSTS.
 Result<void> exec_script(RunArguments arguments) {
-  const cluster::HostsWanted& hosts = arguments.hosts;
+  const hosts::HostsWanted& hosts = arguments.hosts;
   TESON_TRY_VOID(check_run_hosts(hosts));
   const bool is_alone =
-      hosts.count == 0 && hosts.names.empty() && cluster::own_launcher().nodes() == 0;
-  if (const auto warning = is_alone ? cluster::check_only_host(hosts.deep_check, {}) : "";
+      hosts.count == 0 && hosts.names.empty() && hosts::own_launcher().nodes() == 0;
+  if (const auto warning = is_alone ? hosts::check_only_host(hosts.deep_check, {}) : "";
       !warning.empty())
     console::tell("teson: {}\n", warning);
   const std::string wanted = dump_json({{"nodes", hosts.count},

@@ -28,22 +28,22 @@ struct SaveArguments {
 Result<std::string> ask_for_checkpoint(const std::string& run) {
   TESON_TRY(const auto config, job::load_config(job::RunPaths{run}.config()));
   if (config.script.torchrun || is_url(config.checkpoint.dir)) return run;  // It will be refused.
-  const auto line = cluster::ask_admin(run, R"({"what": "checkpoint"})", checkpoint_wait);
+  const auto line = controller::ask_admin(run, R"({"what": "checkpoint"})", checkpoint_wait);
   if (!line && line.error().kind == ErrorKind::disconnected) return run;
   return line.and_then([](const std::string& text) { return parse_json(text); })
       .map([](const nlohmann::json& json) { return json.value("checkpoint", std::string()); });
 }
 
 Result<void> save_under_name(const SaveArguments& arguments) {
-  TESON_TRY_VOID(cluster::check_checkpoint_name(arguments.name));
-  TESON_TRY(const std::string run, cluster::training_run(arguments.run));
-  TESON_TRY(const std::string wanted, cluster::is_running(run).value_or(false)
+  TESON_TRY_VOID(controller::check_checkpoint_name(arguments.name));
+  TESON_TRY(const std::string run, controller::training_run(arguments.run));
+  TESON_TRY(const std::string wanted, controller::is_running(run).value_or(false)
                                           ? ask_for_checkpoint(run)
                                           : Result<std::string>(run));
-  TESON_TRY(const auto found, cluster::find_checkpoint(wanted));
+  TESON_TRY(const auto found, controller::find_checkpoint(wanted));
   if (found.run.empty()) return fail(ErrorKind::invalid, "'{}' belongs to no run", wanted);
-  TESON_TRY_VOID(cluster::keep_checkpoint(found.entry.path,
-                                          cluster::folder_of_name(found.run, arguments.name)));
+  TESON_TRY_VOID(controller::keep_checkpoint(
+      found.entry.path, controller::folder_of_name(found.run, arguments.name)));
   fmt::print("step {} is kept as {}:{}\n", found.entry.id.step, found.run.string(), arguments.name);
   return {};
 }

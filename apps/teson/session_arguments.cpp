@@ -19,13 +19,13 @@
 namespace teson::apps {
 namespace {
 
-void add_starts(CLI::App& command, cluster::SessionOptions& session) {
+void add_starts(CLI::App& command, controller::SessionOptions& session) {
   const auto take = [&session](const std::string& text) {
     const auto step = parse_number<std::int64_t>(text);
     if (text != "latest" && step.value_or(0) < 1)
       throw CLI::ValidationError("--rewind",
                                  "expected a checkpoint's step or latest, found " + text);
-    session.rewind = cluster::Rewind{step};
+    session.rewind = controller::Rewind{step};
   };
   command
       .add_option_function<std::string>(
@@ -44,7 +44,7 @@ void add_starts(CLI::App& command, cluster::SessionOptions& session) {
   command.add_flag_callback(
       "--accept-changes",
       [&session] {
-        session.hosts.variables.push_back(fmt::format("{}=1", cluster::accept_changes_variable));
+        session.hosts.variables.push_back(fmt::format("{}=1", controller::accept_changes_variable));
       },
       "Resume with this command's settings and code, although they differ from the run's");
 }
@@ -109,7 +109,7 @@ std::string check_variable(const std::string& text) {
   return "";
 }
 
-void add_monitoring(CLI::App& command, cluster::MonitorOptions& monitor) {
+void add_monitoring(CLI::App& command, controller::MonitorOptions& monitor) {
   command
       .add_option("--on-event", monitor.on_event,
                   "Shell command that gets failures, faulty hosts, stalls, failed checkpoints, "
@@ -135,15 +135,13 @@ void add_env_option(CLI::App& command, std::vector<std::string>& variables,
       ->allow_extra_args(false);
 }
 
-void add_health_option(CLI::App& command, cluster::HealthMode& mode, const std::string& remedy) {
+void add_health_option(CLI::App& command, hosts::HealthMode& mode, const std::string& remedy) {
   command
       .add_option_function<std::string>(
           "--health",
-          [&mode](const std::string& name) {
-            mode = enum_value<cluster::HealthMode>(name).value();
-          },
+          [&mode](const std::string& name) { mode = enum_value<hosts::HealthMode>(name).value(); },
           fmt::format("Policy for unhealthy hosts: ignore, observe (log only) or act ({})", remedy))
-      ->check(CLI::IsMember(enum_texts<cluster::HealthMode>()))
+      ->check(CLI::IsMember(enum_texts<hosts::HealthMode>()))
       ->default_str(std::string(enum_name(mode)));
 }
 
@@ -190,14 +188,14 @@ void add_session_options(CLI::App& command, SessionArguments& arguments) {
       ->allow_extra_args(false);
 }
 
-void add_profiling(CLI::App& command, cluster::SessionOptions& session) {
+void add_profiling(CLI::App& command, controller::SessionOptions& session) {
   const auto take_flag = [&session] {
     if (!session.profile) session.profile.emplace();
   };
   const auto take_steps = [&session](const std::string& text) {
-    const auto steps = cluster::parse_step_range(text);
+    const auto steps = controller::parse_step_range(text);
     if (!steps) throw CLI::ValidationError("--profile-steps", steps.error().message);
-    session.profile = cluster::ProfileWanted{*steps};
+    session.profile = controller::ProfileWanted{*steps};
   };
   command
       .add_flag_callback("--profile", take_flag,
@@ -226,12 +224,12 @@ std::string default_name(const std::string& script, bool is_module) {
 
 void settle(SessionArguments& arguments) {
   // A submitted job or a takeover continues a run of `teson torchrun` through `teson train`.
-  arguments.session.open_supervisor = cluster::torchrun::open_supervisor;
+  arguments.session.open_supervisor = torchrun::open_supervisor;
   if (arguments.steps)
     arguments.overrides.push_back(fmt::format("train.steps={}", *arguments.steps));
   if (!arguments.time.empty()) arguments.session.time = job::parse_duration(arguments.time);
   if (!arguments.session.on) {
-    for (const auto& [name, value] : cluster::named_variables(arguments.session.hosts.variables))
+    for (const auto& [name, value] : hosts::named_variables(arguments.session.hosts.variables))
       ::setenv(name.c_str(), value.c_str(), 1);
   }
   arguments.session.keeps_replicas = std::ranges::any_of(

@@ -16,20 +16,20 @@ struct SessionArguments {
   std::optional<std::int64_t> steps;
   std::string time;
   std::string run_dir;
-  cluster::SessionOptions session;
+  controller::SessionOptions session;
 };
 
 void add_session_options(CLI::App& command, SessionArguments& arguments);
 
 /// Adds --profile and --profile-steps, after --debug.
-void add_profiling(CLI::App& command, cluster::SessionOptions& session);
+void add_profiling(CLI::App& command, controller::SessionOptions& session);
 
 /// Adds --env. `receivers` completes "Set a variable for".
 void add_env_option(CLI::App& command, std::vector<std::string>& variables,
                     const std::string& receivers);
 
 /// Adds --health. `remedy` says what `act` does.
-void add_health_option(CLI::App& command, cluster::HealthMode& mode, const std::string& remedy);
+void add_health_option(CLI::App& command, hosts::HealthMode& mode, const std::string& remedy);
 
 /// Of a script's run: "train" for train.py, and "sft" for trl.scripts.sft.
 std::string default_name(const std::string& script, bool is_module);

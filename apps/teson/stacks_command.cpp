@@ -12,8 +12,8 @@ namespace {
 
 Result<void> print_stacks(const std::string& run) {
   const auto wait = std::chrono::minutes(1);
-  TESON_TRY(const std::string job, cluster::training_run(run));
-  TESON_TRY(const auto line, cluster::ask_admin(job, R"({"what": "stacks"})", wait));
+  TESON_TRY(const std::string job, controller::training_run(run));
+  TESON_TRY(const auto line, controller::ask_admin(job, R"({"what": "stacks"})", wait));
   return parse_json(line).map([](const auto& json) { fmt::print("{}", json.value("stacks", "")); });
 }
 

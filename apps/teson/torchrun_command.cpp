@@ -34,8 +34,6 @@
 namespace teson::apps {
 namespace {
 
-namespace torchrun = cluster::torchrun;
-
 // CLI11 would interpret some of the script's words, such as "--" and "[a,b]", so each gets this in
 // front.
 constexpr char script_mark = ':';
@@ -91,7 +89,7 @@ std::string pet_variable(std::string_view option) {
   std::string name = "PET_";
   for (const unsigned char letter : option)
     name += letter == '-' ? '_' : static_cast<char>(std::toupper(letter));
-  return cluster::variable(name.c_str());
+  return hosts::variable(name.c_str());
 }
 
 Result<std::vector<std::string>> given_options(std::map<std::string, std::string>& values) {
@@ -103,7 +101,7 @@ Result<std::vector<std::string>> given_options(std::map<std::string, std::string
     std::string& value = values[option.name];
     if (value.empty()) value = pet_variable(option.name);
     if (value.empty() && option.name == std::string_view("shutdown-timeout"))
-      value = cluster::variable("TORCH_ELASTIC_SHUTDOWN_TIMEOUT");
+      value = hosts::variable("TORCH_ELASTIC_SHUTDOWN_TIMEOUT");
     if (value.empty()) continue;
     TESON_TRY_VOID(option.check(value));
     if (*option.help != '\0') given.push_back(fmt::format("{}={}", option.name, value));
@@ -126,7 +124,7 @@ Result<std::vector<std::string>> given_options(std::map<std::string, std::string
 
 // Returns the nodes of one replica.
 Result<int> choose_nodes(TorchrunArguments& arguments, int replicas) {
-  cluster::HostsWanted& hosts = arguments.session.hosts;
+  hosts::HostsWanted& hosts = arguments.session.hosts;
   const std::string& size = arguments.values["nnodes"];
   const int least =
       size.empty() ? std::max<int>(1, hosts.names.size() / replicas) : std::stoi(size);
@@ -161,7 +159,7 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
   // Other arguments make another run, as do the tasks of a job array.
   const std::string name = fmt::format(
       "{}-{:08x}", default_name(command.front(), arguments.values["module"] == "1").substr(0, 32),
-      hash64(job::toml_value(command) + cluster::own_launcher().array_task()) >> 32);
+      hash64(job::toml_value(command) + hosts::own_launcher().array_task()) >> 32);
   const std::string defaults = fmt::format(
       "run.name = \"{}\"\nscript.torchrun = true\nscript.command = {}\nscript.options = "
       "{}\nbatch.lanes = 4096\n"
@@ -175,7 +173,7 @@ Result<job::Config> torchrun_job(TorchrunArguments& arguments) {
 
 // A first node that comes back after a takeover serves its successor.
 bool is_taken_over(const job::RunPaths& paths) {
-  cluster::LeaseWatch lease(paths);
+  controller::LeaseWatch lease(paths);
   if (!lease.is_of_successor()) return false;
   sleep_for(std::chrono::seconds(3));
   lease.look();
@@ -185,7 +183,7 @@ bool is_taken_over(const job::RunPaths& paths) {
 // Serves the job's controller, and returns the job's exit status. Returns nullopt if this launcher
 // is to be the controller itself. `named_dir` is empty for the default folder.
 std::optional<int> serve_controller(const job::Config& config,
-                                    const cluster::SessionOptions& session,
+                                    const controller::SessionOptions& session,
                                     const torchrun::Rendezvous& rendezvous,
                                     const torchrun::DefaultFolder& folder,
                                     const std::filesystem::path& named_dir) {
@@ -226,8 +224,8 @@ std::optional<int> serve_controller(const job::Config& config,
 
 Result<int> run_job(TorchrunArguments& arguments) {
   TESON_TRY(job::Config config, torchrun_job(arguments));
-  cluster::SessionOptions& session = arguments.session;
-  cluster::HostsWanted& hosts = session.hosts;
+  controller::SessionOptions& session = arguments.session;
+  hosts::HostsWanted& hosts = session.hosts;
   std::optional<torchrun::Rendezvous> rendezvous;
   if (hosts.names.empty() && hosts.listen.empty() && !session.on) {
     TESON_TRY(rendezvous, torchrun::find_rendezvous(config));
@@ -255,10 +253,10 @@ Result<int> run_job(TorchrunArguments& arguments) {
   }
   if (!is_named) {
     // The same command attaches to a SLURM job that it has submitted.
-    const bool runs_here = !session.dry_run && !cluster::submits_to(hosts);
+    const bool runs_here = !session.dry_run && !hosts::submits_to(hosts);
     TESON_TRY(config.run.dir, runs_here ? folder.claim() : folder.first());
   }
-  return cluster::run_session(config, session);
+  return controller::run_session(config, session);
 }
 
 // Like torchrun, it ends with 1 after any failure or signal.
@@ -275,7 +273,7 @@ Result<void> translate(const CLI::App& command, const std::vector<std::string>& 
       options += fmt::format("--{}{} ", name, option->get_items_expected_min() > 0 ? "=" : "");
   }
   std::vector<std::string> words = data::python_command("teson.torchrun.launchers");
-  append(words, {cluster::program_folder() / "teson", options});
+  append(words, {hosts::program_folder() / "teson", options});
   append(words, given);
   const std::vector<char*> pointers = argv_of(words);
   ::execvp(pointers.front(), pointers.data());

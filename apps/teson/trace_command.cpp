@@ -34,7 +34,7 @@ std::string describe(std::string_view trace) {
 Result<void> run_trace(const TraceArguments& arguments) {
   const auto request = nlohmann::json{{"what", "trace"}, {"seconds", arguments.seconds}}.dump();
   const auto wait = from_seconds(arguments.seconds + extra_seconds);
-  TESON_TRY(const std::string trace, cluster::ask_admin(arguments.run, request, wait));
+  TESON_TRY(const std::string trace, controller::ask_admin(arguments.run, request, wait));
   if (arguments.output == "-") {
     fmt::print("{}\n", trace);
     return {};

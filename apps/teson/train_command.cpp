@@ -18,10 +18,10 @@ struct TrainArguments : SessionArguments {
 };
 
 Result<int> debug_job(const job::Config& config, const TrainArguments& arguments) {
-  const auto folder = cluster::prepare_debugging(config, arguments.session);
+  const auto folder = controller::prepare_debugging(config, arguments.session);
   if (!folder && folder.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
   if (!folder) return fail(folder.error());
-  if (!arguments.debug_folder) return fail(cluster::exec_debugging(*folder));
+  if (!arguments.debug_folder) return fail(controller::exec_debugging(*folder));
   fmt::print("{}\n", folder->string());
   return ExitStatus::done;
 }
@@ -37,7 +37,7 @@ Result<int> run_train(TrainArguments& arguments) {
       return fail(ErrorKind::invalid, "--debug-graph runs the whole model: set {} = 1", key);
     config.train.engine = job::EngineKind::debug;
   }
-  return cluster::run_session(config, arguments.session);
+  return controller::run_session(config, arguments.session);
 }
 
 void add_debugging(CLI::App& command, TrainArguments& arguments) {

@@ -16,7 +16,7 @@ struct WorkerArguments {
 
 Result<void> become_worker(const WorkerArguments& arguments) {
   TESON_TRY(const job::Config config, job::parse_config(arguments.config, "the controller's job"));
-  TESON_TRY(auto worker, cluster::worker_program(config, arguments.is_profiled));
+  TESON_TRY(auto worker, hosts::worker_program(config, arguments.is_profiled));
   for (const auto& [name, value] : worker.environment)
     ::setenv(name.c_str(), value.c_str(), 1);
   worker.arguments.insert(worker.arguments.begin(), worker.program.string());
@@ -25,7 +25,7 @@ Result<void> become_worker(const WorkerArguments& arguments) {
 
 }  // namespace
 
-// It has no group, and so is not listed: see cluster::contained_worker_program.
+// It has no group, and so is not listed: see hosts::contained_worker_program.
 void add_worker(Commands& commands) {
   auto [command, arguments] =
       commands.add("worker", "Internal: becomes a worker of this installation", become_worker);

@@ -5,7 +5,7 @@
 namespace teson::apps {
 
 /// Checks that this host has at least so many GPUs, and that each computes a matmul correctly and
-/// has its bandwidth. Prints the verdict for cluster::admit_gpus, or else why there is none, and
+/// has its bandwidth. Prints the verdict for hosts::admit_gpus, or else why there is none, and
 /// returns the exit status.
 int run_admission(const std::string& gpus);
 

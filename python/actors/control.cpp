@@ -90,15 +90,15 @@ Result<Json> stop_actor(const Json& request) {
   return Json(actors->stop(request.at("actor"), from_seconds(request.at("seconds"))).has_value());
 }
 
-cluster::HostsWanted hosts_wanted(const Json& request) {
-  const cluster::HostsWanted usual;
+hosts::HostsWanted hosts_wanted(const Json& request) {
+  const hosts::HostsWanted usual;
   return {
       .count = request.value("nodes", 0),
       .spares = request.value("spares", 0),
       .names = request.value("names", std::vector<std::string>()),
       .listen = request.value("listen", ""),
       .encrypt = request.value("encrypt", false),
-      .health = enum_value<cluster::HealthMode>(request.value("health", "")).value_or(usual.health),
+      .health = enum_value<hosts::HealthMode>(request.value("health", "")).value_or(usual.health),
       .gpus_per_node = request.value("gpus_per_node", 0),
       .interface = request.value("interface", ""),
       .container = {request.value("container", "")},
@@ -130,7 +130,7 @@ Result<Json> attach_allocation(const Json& request) {
                                .hosts = hosts_wanted(request),
                                .policy = spare_policy(request),
                                .is_local = request.at("is_local"),
-                               .scheduler = cluster::find_launcher(request.value("scheduler", ""))};
+                               .scheduler = hosts::find_launcher(request.value("scheduler", ""))};
   allocation.policy.advice = "request a job with more spares";
   for (const auto& [name, value] : request.at("variables").items())
     allocation.variables[name] =
@@ -188,26 +188,26 @@ Result<Json> derive_secret(const Json& request) {
 Result<Json> encode_events(const Json& request) {
   std::string records;
   if (request.at("begins_file"))
-    records = cluster::first_record(wall_ns()) + cluster::start_record(wall_ns(), 0);
+    records = controller::first_record(wall_ns()) + controller::start_record(wall_ns(), 0);
   for (const Json& line : request.at("lines")) {
-    std::vector<cluster::Scalar> scalars;
+    std::vector<controller::Scalar> scalars;
     for (const auto& [name, value] : line.at("metrics").get_ref<const Json::object_t&>())
       scalars.push_back({name, value.is_null() ? std::nan("") : value.get<double>()});
     const auto time = static_cast<std::int64_t>(line.at("time").get<double>() * 1e9);
-    records += cluster::scalar_record(time, line.at("step"), scalars);
+    records += controller::scalar_record(time, line.at("step"), scalars);
   }
   return Json(boost::algorithm::hex(records));
 }
 
 Result<Json> keep_checkpoint(const Json& request) {
-  TESON_TRY_VOID(cluster::keep_checkpoint(request.at("checkpoint").get<std::string>(),
-                                          request.at("folder").get<std::string>()));
+  TESON_TRY_VOID(controller::keep_checkpoint(request.at("checkpoint").get<std::string>(),
+                                             request.at("folder").get<std::string>()));
   return Json();
 }
 
 Result<Json> record_rewind(const Json& request) {
   const job::RunPaths paths{request.at("run").get<std::string>()};
-  TESON_TRY_VOID(cluster::record_rewind(paths, request.at("step"), request.at("changes")));
+  TESON_TRY_VOID(controller::record_rewind(paths, request.at("step"), request.at("changes")));
   return Json();
 }
 

@@ -17,10 +17,10 @@ namespace teson::python {
 
 struct HostAgent {
   actor::Host host;
-  actor::Actor<cluster::HostFiles> files;
+  actor::Actor<hosts::HostFiles> files;
 };
 
-using cluster::SparePolicy;
+using hosts::SparePolicy;
 
 /// Decides which host stands behind each index of a pool. A spare takes the index of a lost
 /// or unhealthy host when procs are next started there, and keeps it. The caller locks.

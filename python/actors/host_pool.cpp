@@ -9,27 +9,27 @@ namespace teson::python {
 
 HostPool::HostPool(actor::System& system, Options options)
     : options_(std::move(options)), places_(options_.count, options_.policy, options_.say) {
-  if (options_.health == cluster::HealthMode::ignore) return;
-  cluster::HealthWatch::Events events = health_events();
+  if (options_.health == hosts::HealthMode::ignore) return;
+  hosts::HealthWatch::Events events = health_events();
   if (!options_.deep_check.command.empty()) {
     const auto failed = [sick = events.sick](const std::string& name, const std::string& evidence) {
       sick(name, evidence, /*is_order=*/false);
     };
-    deep_checks_ = std::make_shared<cluster::DeepCheckCoordinator>(
+    deep_checks_ = std::make_shared<hosts::DeepCheckCoordinator>(
         system, options_.deep_check, static_cast<int>(options_.count + options_.spares.value_or(0)),
-        cluster::DeepCheckCoordinator::Events{events.say, failed, events.recovered});
-    events = cluster::with_deep_check(std::move(events), deep_checks_);
+        hosts::DeepCheckCoordinator::Events{events.say, failed, events.recovered});
+    events = hosts::with_deep_check(std::move(events), deep_checks_);
   }
-  health_ = std::make_shared<cluster::HealthWatch>(
+  health_ = std::make_shared<hosts::HealthWatch>(
       system, options_.run_folder.string(), options_.gpus_per_node, options_.python,
       options_.scheduler, std::vector<std::string>(), std::move(events));
 }
 
-cluster::HealthWatch::Events HostPool::health_events() {
+hosts::HealthWatch::Events HostPool::health_events() {
   const auto sick = [this](const std::string& name, const std::string& reason, bool is_order) {
     const std::lock_guard lock(mutex_);
     options_.say(fmt::format("host '{}' is unhealthy: {}", name, reason));
-    if (options_.health == cluster::HealthMode::act || is_order) places_.set_unhealthy(name);
+    if (options_.health == hosts::HealthMode::act || is_order) places_.set_unhealthy(name);
   };
   const auto recovered = [this](const std::string& name) {
     const std::lock_guard lock(mutex_);
@@ -49,8 +49,8 @@ void HostPool::add(const actor::Host& host, std::optional<std::size_t> rank) {
 }
 
 void HostPool::admit(const actor::Host& host) {
-  const auto files = host.spawn<cluster::HostFiles>("teson.files");
-  const auto made = cluster::FarFiles(files).make_folder(options_.spool_folder);
+  const auto files = host.spawn<hosts::HostFiles>("teson.files");
+  const auto made = hosts::FarFiles(files).make_folder(options_.spool_folder);
   const std::lock_guard lock(mutex_);
   if (made) {
     host.use();
@@ -67,7 +67,7 @@ void HostPool::admit(const actor::Host& host) {
 void HostPool::reject(const actor::Host& host, const std::string& reason) {
   const auto problem = fmt::format("host '{}' failed the admission check: {}", host.name(), reason);
   options_.say(problem);
-  if (options_.health != cluster::HealthMode::act) return admit(host);
+  if (options_.health != hosts::HealthMode::act) return admit(host);
   const std::lock_guard lock(mutex_);
   rejected_.insert(host.name());
   if (options_.spares && rejected_.size() > *options_.spares) {
@@ -109,7 +109,7 @@ void HostPool::suspect(const actor::Host& host) {
   const std::lock_guard lock(mutex_);
   const auto last = rechecked_.find(host.name());
   const bool is_repeat =
-      last != rechecked_.end() && now() < last->second + cluster::deep_recheck_interval;
+      last != rechecked_.end() && now() < last->second + hosts::deep_recheck_interval;
   if (deep_checks_ && !is_repeat) suspects_.insert_or_assign(host.name(), host);
 }
 

@@ -28,11 +28,11 @@ class HostPool {
     std::size_t count = 0;
     std::optional<std::size_t> spares;  ///< unset if further agents may join at any time
     SparePolicy policy;
-    cluster::HealthMode health = cluster::HealthMode::act;
-    cluster::DeepCheck deep_check;
+    hosts::HealthMode health = hosts::HealthMode::act;
+    hosts::DeepCheck deep_check;
     int gpus_per_node = 0;
-    std::string python;                            ///< checks the GPUs
-    const cluster::Launcher* scheduler = nullptr;  ///< of the hosts
+    std::string python;                          ///< checks the GPUs
+    const hosts::Launcher* scheduler = nullptr;  ///< of the hosts
     std::filesystem::path run_folder;
     std::filesystem::path spool_folder;
     std::function<void(const std::string&)> say;
@@ -66,7 +66,7 @@ class HostPool {
     actor::Host host;
     std::size_t rank = 0;
   };
-  cluster::HealthWatch::Events health_events();
+  hosts::HealthWatch::Events health_events();
   void check_suspects(const std::set<std::string>& occupied);
   void admit(const actor::Host& host);
   void reject(const actor::Host& host, const std::string& reason);
@@ -80,8 +80,8 @@ class HostPool {
   std::map<std::string, actor::Host> suspects_;  ///< by name
   std::map<std::string, Instant> rechecked_;     ///< when each host was last checked as a suspect
   // These two are destroyed first, since their events use the other members.
-  std::shared_ptr<cluster::DeepCheckCoordinator> deep_checks_;
-  std::shared_ptr<cluster::HealthWatch> health_;
+  std::shared_ptr<hosts::DeepCheckCoordinator> deep_checks_;
+  std::shared_ptr<hosts::HealthWatch> health_;
 };
 
 }  // namespace teson::python

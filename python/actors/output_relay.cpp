@@ -77,7 +77,7 @@ void OutputRelay::run() {
 }
 
 bool OutputRelay::copy_all() {
-  using cluster::HostFiles;
+  using hosts::HostFiles;
   struct Read {
     std::list<Stream>::iterator stream;
     bool had_ended;
@@ -94,7 +94,7 @@ bool OutputRelay::copy_all() {
       call =
           agent->call<&HostFiles::read>(stream->source.spool.string(), stream->offset, read_bytes);
   }
-  cluster::OwnFiles own;
+  hosts::OwnFiles own;
   bool has_more = false;
   for (auto& [stream, had_ended, call] : reads) {
     const std::string spool = stream->source.spool.string();

@@ -24,7 +24,7 @@ class OutputRelay {
     std::string label;
     std::filesystem::path spool;
     std::filesystem::path log;
-    std::optional<actor::Actor<cluster::HostFiles>> agent;  ///< none on this host
+    std::optional<actor::Actor<hosts::HostFiles>> agent;  ///< none on this host
   };
 
   OutputRelay();

@@ -72,7 +72,7 @@ Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::st
                                            std::string secret, Duration heartbeat,
                                            OnFailure on_failure) {
   TESON_TRY_VOID(job::make_own_folder(folder));
-  const fs::path mark = folder / cluster::script_file_name;
+  const fs::path mark = folder / controller::script_file_name;
   std::error_code code;
   if (!fs::is_empty(folder, code) && !fs::is_regular_file(mark, code))
     return fail(ErrorKind::invalid, "'{}' holds other files", folder.string());
@@ -87,7 +87,7 @@ Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::st
     fs::remove_all(part, code);
     TESON_TRY_VOID(make_folders(part));
   }
-  fs::remove_all(folder / cluster::replicated_folder_name, code);
+  fs::remove_all(folder / controller::replicated_folder_name, code);
   TESON_TRY(const auto base, job::socket_base({}));
   TESON_TRY(owner->sockets_, job::make_socket_folder(base));
   TESON_TRY_VOID(write_file_atomic(owner->paths_.sockets_file(), owner->sockets_.path.string()));
@@ -97,16 +97,16 @@ Result<std::unique_ptr<Owner>> Owner::open(const fs::path& folder, const std::st
   return owner;
 }
 
-Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy policy,
+Result<Owner::Launched> Owner::launch(hosts::HostsWanted wanted, SparePolicy policy,
                                       const fs::path& programs, const std::string& python) {
-  const int given = wanted.names.empty() ? cluster::own_launcher().nodes()
-                                         : static_cast<int>(wanted.names.size());
+  const int given =
+      wanted.names.empty() ? hosts::own_launcher().nodes() : static_cast<int>(wanted.names.size());
   if (wanted.count == 0 && given == 0) {
     if (wanted.spares > 0) return fail(ErrorKind::invalid, "--spares needs --nodes or --hosts");
     return Launched{0, "127.0.0.1"};
   }
   if (wanted.count == 0) wanted.count = std::max(given - wanted.spares, 1);
-  const bool has_launcher = !wanted.names.empty() || cluster::uses_allocation(wanted);
+  const bool has_launcher = !wanted.names.empty() || hosts::uses_allocation(wanted);
   if (has_launcher && wanted.count + wanted.spares > given) {
     return fail(ErrorKind::invalid,
                 "--nodes {} and --spares {} are more than the {} of --hosts or this SLURM job",
@@ -114,28 +114,28 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
   }
   if (has_launcher) wanted.spares = given - wanted.count;
   wanted.from_here = !has_launcher && wanted.listen.empty();
-  if (wanted.from_here && !cluster::batch_launcher())
+  if (wanted.from_here && !hosts::batch_launcher())
     return fail(ErrorKind::invalid,
                 "--nodes: there is no SLURM here; add --hosts, --listen or --on kubernetes");
   const bool by_hand = !has_launcher && !wanted.from_here;
-  const char* const shared = std::getenv(cluster::secret_variable);
+  const char* const shared = std::getenv(hosts::secret_variable);
   if (by_hand && (shared == nullptr || shared != secret_))
     return fail(ErrorKind::invalid,
                 "--listen: set TESON_JOB_SECRET, here and for each `teson host --join`");
 
-  TESON_TRY(const auto bind, cluster::listen_address(wanted));
+  TESON_TRY(const auto bind, hosts::listen_address(wanted));
   HostPool::Options options = pool_options(wanted, std::move(policy), python);
-  if (wanted.from_here || cluster::uses_allocation(wanted))
-    options.scheduler = cluster::scheduler_of(wanted);
+  if (wanted.from_here || hosts::uses_allocation(wanted))
+    options.scheduler = hosts::scheduler_of(wanted);
   if (by_hand) options.spares.reset();
   const auto hosts = std::make_shared<HostPool>(system_, std::move(options));
   const std::lock_guard lock(mutex_);
   TESON_TRY(const auto address, listen(bind));
   pools_[""] = hosts;
   say(fmt::format("waiting for {} at {}", counted(wanted.count, "host"), address.to_string()));
-  auto commands = cluster::agent_commands(wanted, paths_, paths_.dir.stem().string(),
-                                          address.to_string() + " " + secret_, programs);
-  launchers_ = std::make_unique<cluster::Agents>(std::move(commands), say, [hosts] {
+  auto commands = hosts::agent_commands(wanted, paths_, paths_.dir.stem().string(),
+                                        address.to_string() + " " + secret_, programs);
+  launchers_ = std::make_unique<hosts::Agents>(std::move(commands), say, [hosts] {
     hosts->give_up({ErrorKind::aborted, "the SLURM job of the hosts was cancelled"});
   });
   return Launched{wanted.count, address.host()};
@@ -143,7 +143,7 @@ Result<Owner::Launched> Owner::launch(cluster::HostsWanted wanted, SparePolicy p
 
 Result<std::string> Owner::attach(Allocation allocation, const std::string& python) {
   const std::string& folder = allocation.folder;
-  const cluster::HostsWanted& wanted = allocation.hosts;
+  const hosts::HostsWanted& wanted = allocation.hosts;
   std::unique_lock lock(mutex_);
   if (!output_) return fail(ErrorKind::aborted, "the program is ending");
   if (attached_.contains(folder)) return address_->host();
@@ -153,13 +153,13 @@ Result<std::string> Owner::attach(Allocation allocation, const std::string& pyth
                                   "request other hosts with job.state(cached_path=None)");
   if (!taken) return Failure(taken.error().in("only one program at a time can use an allocation"));
   TESON_TRY(const auto bind, allocation.is_local ? net::Address::tcp("127.0.0.1", 0, wanted.encrypt)
-                                                 : cluster::listen_address(wanted));
+                                                 : hosts::listen_address(wanted));
   HostPool::Options options = pool_options(wanted, std::move(allocation.policy), python);
   options.scheduler = allocation.scheduler;
   const auto hosts = std::make_shared<HostPool>(system_, std::move(options));
   const std::lock_guard adding(mutex_);
   TESON_TRY(const auto address, listen(bind));
-  TESON_TRY_VOID(cluster::write_attachment(
+  TESON_TRY_VOID(hosts::write_attachment(
       folder, {address.to_string(), secret_, std::move(allocation.variables)}));
   pools_[folder] = hosts;
   attached_[folder].lock = std::move(*taken);
@@ -171,11 +171,11 @@ void Owner::detach(const std::string& folder) {
   const auto attached = attached_.extract(folder);
   if (attached.empty()) return;
   const auto hosts = pools_.extract(folder);
-  cluster::remove_attachment(folder);
+  hosts::remove_attachment(folder);
   for (const auto& [host, member] : attached.mapped().agents) {
     if (host.is_gone()) continue;
     dismissed_.insert(host.name());
-    (void)member.cast<&cluster::AllocationMember::dismiss>();
+    (void)member.cast<&hosts::AllocationMember::dismiss>();
   }
   // The pool's destructor waits for its threads.
   lock.unlock();
@@ -188,7 +188,7 @@ Result<std::shared_ptr<HostPool>> Owner::pool(const std::string& name) {
   return fail(ErrorKind::invalid, "the job of these hosts was killed; call job.state() again");
 }
 
-HostPool::Options Owner::pool_options(const cluster::HostsWanted& wanted, SparePolicy policy,
+HostPool::Options Owner::pool_options(const hosts::HostsWanted& wanted, SparePolicy policy,
                                       const std::string& python) const {
   return {.count = static_cast<std::size_t>(wanted.count),
           .spares = static_cast<std::size_t>(wanted.spares),
@@ -210,12 +210,12 @@ Result<net::Address> Owner::listen(const net::Address& wanted) {
 }
 
 void Owner::on_joined(const actor::Host& host) {
-  const auto member = host.spawn<cluster::AllocationMember>("teson.member");
+  const auto member = host.spawn<hosts::AllocationMember>("teson.member");
   const auto place =
-      member.call<&cluster::AllocationMember::place>().wait().value_or(cluster::AllocationPlace());
+      member.call<&hosts::AllocationMember::place>().wait().value_or(hosts::AllocationPlace());
   std::unique_lock lock(mutex_);
   if (!pools_.contains(place.folder)) {
-    (void)member.cast<&cluster::AllocationMember::dismiss>();
+    (void)member.cast<&hosts::AllocationMember::dismiss>();
     return;
   }
   const auto hosts = pools_.at(place.folder);
@@ -347,7 +347,7 @@ Result<Owner::Started> Owner::spawn(const Procs& wanted) {
 Result<Owner::Output> Owner::adopt_run(const std::string& name, const fs::path& run,
                                        std::uint64_t beside) {
   TESON_TRY(const auto agents, hosts_for({.beside = beside}));
-  const fs::path link = paths_.dir / cluster::replicated_folder_name / name;
+  const fs::path link = paths_.dir / controller::replicated_folder_name / name;
   TESON_TRY_VOID(make_folders(link.parent_path()));
   std::error_code code;
   fs::remove(link, code);

@@ -59,11 +59,11 @@ class Owner {
   /// An allocation of teson.job, whose agents someone else has started.
   struct Allocation {
     std::string folder;
-    cluster::HostsWanted hosts;
+    hosts::HostsWanted hosts;
     SparePolicy policy;
-    bool is_local = false;                         ///< its agents run on this machine
-    const cluster::Launcher* scheduler = nullptr;  ///< of the hosts
-    cluster::VariableChanges variables;
+    bool is_local = false;                       ///< its agents run on this machine
+    const hosts::Launcher* scheduler = nullptr;  ///< of the hosts
+    hosts::VariableChanges variables;
   };
 
   /// Takes the run folder and clears its logs. `overloaded` while another program has it, and
@@ -75,7 +75,7 @@ class Owner {
 
   /// Starts the cluster's agents, once. `programs` is the folder of `teson`, and `python` checks
   /// the GPUs.
-  Result<Launched> launch(cluster::HostsWanted wanted, SparePolicy policy,
+  Result<Launched> launch(hosts::HostsWanted wanted, SparePolicy policy,
                           const std::filesystem::path& programs, const std::string& python);
   /// Calls the agents of an allocation, unless it has done so, and returns Launched::address.
   /// `overloaded` while another program is attached.
@@ -105,12 +105,12 @@ class Owner {
   };
   struct Attached {
     job::RunLock lock;
-    std::vector<std::pair<actor::Host, actor::Actor<cluster::AllocationMember>>> agents;
+    std::vector<std::pair<actor::Host, actor::Actor<hosts::AllocationMember>>> agents;
   };
   Owner(const std::filesystem::path& folder, std::string secret, Duration heartbeat,
         OnFailure on_failure);
   std::filesystem::path spool_folder() const { return paths_.dir / "spool"; }
-  HostPool::Options pool_options(const cluster::HostsWanted& wanted, SparePolicy policy,
+  HostPool::Options pool_options(const hosts::HostsWanted& wanted, SparePolicy policy,
                                  const std::string& python) const;
   /// Listens at `wanted`, unless the address so far serves too. The caller locks.
   Result<net::Address> listen(const net::Address& wanted);
@@ -137,7 +137,7 @@ class Owner {
   std::map<std::string, std::shared_ptr<HostPool>> pools_;  ///< by Procs::pool
   std::map<std::string, Attached> attached_;                ///< by folder
   std::multiset<std::string> dismissed_;                    ///< hosts whose leaving is expected
-  std::unique_ptr<cluster::Agents> launchers_;
+  std::unique_ptr<hosts::Agents> launchers_;
   std::map<std::uint64_t, Member> members_;                                ///< by proc
   std::unique_ptr<OutputRelay> output_ = std::make_unique<OutputRelay>();  ///< none once closed
 };

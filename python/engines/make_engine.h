@@ -11,7 +11,7 @@
 namespace teson::python {
 
 /// The engine of a Python worker. rank.so and rank_torch.so differ only in these functions, and
-/// cluster::worker_program says which of them a job needs.
+/// hosts::worker_program says which of them a job needs.
 Result<std::unique_ptr<train::Engine>> make_engine(const job::Config& config,
                                                    const TesonModule& module);
 

@@ -19,7 +19,7 @@ from typing import Any
 
 PROGRAM = pathlib.Path(__file__).with_name("bin") / "teson"
 LIBRARY = pathlib.Path(__file__).with_name("rank.so")
-_USAGE_ERROR, _INTERRUPTED = 2, 130  # cluster::ExitStatus
+_USAGE_ERROR, _INTERRUPTED = 2, 130  # hosts::ExitStatus
 _PR_SET_PDEATHSIG = 1
 _RLIMIT_LOCKS = 10
 _prctl = ctypes.CDLL(None).prctl

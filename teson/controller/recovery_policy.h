@@ -2,7 +2,7 @@
 
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// How a job gets over a failure, and so what the controller may do on its behalf. The defaults are
 /// those of our own workers, whose survivors train on while a replica is replaced.
@@ -23,4 +23,4 @@ inline RecoveryPolicy recovery_policy(const job::Config& config) {
   return {.owns_checkpoints = false, .owns_ranks = false, .owns_quorum = false};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/job/config.h"
 #include "teson/quorum/rules.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The controller's timeouts, which all follow from cluster.heartbeat_ms
 /// (docs/internals/fault_tolerance.md).
@@ -36,4 +36,4 @@ struct Timeouts {
   quorum::Bounds quorum;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // Linux starts no program with a larger environment.
@@ -88,4 +88,4 @@ VariableChanges change_variables(const VariableChanges& changes) {
   return undoing;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

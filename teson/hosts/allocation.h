@@ -15,7 +15,7 @@
 #include "teson/actor/endpoints.h"
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Changes to an environment. A name without a value is removed.
 using VariableChanges = std::map<std::string, std::optional<std::string>>;
@@ -62,4 +62,4 @@ class AllocationMember {
   std::atomic<bool>& is_dismissed_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

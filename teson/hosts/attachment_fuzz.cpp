@@ -8,7 +8,7 @@
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const std::string_view bytes(reinterpret_cast<const char*>(data), size);
-  const auto attachment = teson::cluster::parse_attachment(bytes);
+  const auto attachment = teson::hosts::parse_attachment(bytes);
   if (!attachment) return 0;
   if (attachment->secret.empty()) std::abort();
   for (const auto& [name, value] : attachment->variables) {

@@ -25,7 +25,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/job/run_signals.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration check_poll_interval = std::chrono::milliseconds(50);
@@ -178,4 +178,4 @@ std::string check_only_host(const DeepCheck& check, const std::stop_token& stop)
                      text);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

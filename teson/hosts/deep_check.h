@@ -8,7 +8,7 @@
 
 #include "teson/base/clock.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// A host that was checked as a suspect is checked again after this long, even if the job shows no
 /// progress in between.
@@ -41,4 +41,4 @@ DeepCheckResult run_deep_check(const DeepCheck& check, const std::stop_token& st
 /// Checks a job's only host, which no other host can replace. Returns a warning, or "".
 std::string check_only_host(const DeepCheck& check, const std::stop_token& stop);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -8,7 +8,7 @@
 
 #include "teson/base/file.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 using CheckVerdict = DeepCheckResult::Verdict;
@@ -70,4 +70,4 @@ TEST(DeepCheckTest, neither_a_stop_nor_a_background_process_is_waited_for) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -8,7 +8,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/thread.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Functions that other threads hand to one thread, which runs them in order: whatever they touch
 /// needs no lock. Not bounded here: what is posted is a few small reports a step and process.
@@ -60,4 +60,4 @@ class EventQueue {
   std::deque<std::function<void()>> queue_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

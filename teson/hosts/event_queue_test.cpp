@@ -4,7 +4,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 TEST(EventQueueTest, runs_in_order_what_was_posted_since_it_was_cleared) {
@@ -21,4 +21,4 @@ TEST(EventQueueTest, runs_in_order_what_was_posted_since_it_was_cleared) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -16,7 +16,7 @@
 #include "teson/base/read_at.h"
 #include "teson/job/private_folder.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace fs = std::filesystem;
 namespace {
 
@@ -146,4 +146,4 @@ Result<void> copy(HostFiles& from, HostFiles& to, const fs::path& path,
   return to.rename(partial, path);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

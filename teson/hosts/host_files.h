@@ -12,7 +12,7 @@
 #include "teson/actor/endpoints.h"
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 struct FileEntry {
   std::string path;
@@ -98,4 +98,4 @@ class FarFiles final : public HostFiles {
 Result<void> copy(HostFiles& from, HostFiles& to, const std::filesystem::path& path,
                   const std::function<Result<void>()>& approve = {});
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -9,7 +9,7 @@
 #include "teson/base/file.h"
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 namespace fs = std::filesystem;
@@ -114,4 +114,4 @@ TEST_F(HostFilesTest, a_copy_that_is_not_approved_replaces_nothing) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

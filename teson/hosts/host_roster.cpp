@@ -4,7 +4,7 @@
 #include <mutex>
 #include <utility>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // A lost agent may be restarted, or reconnect, within this time.
@@ -69,4 +69,4 @@ std::optional<actor::Host> HostRoster::newest() const {
   return std::nullopt;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

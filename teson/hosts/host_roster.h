@@ -11,7 +11,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/thread.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 struct HostCensus {
   int expected = 0;           ///< hosts that the launcher starts agents on; 0 if others may come
@@ -54,4 +54,4 @@ class HostRoster {
   Instant grows_until_{};
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -7,7 +7,7 @@
 #include "teson/hosts/deep_check.h"
 #include "teson/hosts/launchers/container.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// What is done about machines that seem to be sick.
 enum class HealthMode : std::uint8_t {
@@ -62,4 +62,4 @@ struct SparePolicy {
   std::string advice = "add --spares";  ///< how the user gets more spares
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -14,7 +14,7 @@
 #include "teson/data/installed_python.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr std::size_t version_file_bytes_max = 65'536;
@@ -109,4 +109,4 @@ Result<std::string> ask_worker(const std::vector<std::string>& arguments, Durati
   return output_of(command, "", now() + wait_max);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -6,7 +6,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// The LD_LIBRARY_PATH with which `teson-worker` finds libtorch, or an empty string if its own
 /// RPATH suffices. Only the worker should get it, since torch bundles libraries that would shadow
@@ -23,4 +23,4 @@ Result<std::vector<std::string>> worker_command(const std::vector<std::string>& 
 Result<std::string> ask_worker(const std::vector<std::string>& arguments,
                                Duration wait_max = std::chrono::minutes(5));
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

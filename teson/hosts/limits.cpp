@@ -3,7 +3,7 @@
 #include <fmt/format.h>
 #include <sys/resource.h>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 /// Of the busiest process of a run, the controller: 22 and 3 a replica while it trains, and some
@@ -53,4 +53,4 @@ std::string memory_limit_advice(std::string_view separator) {
       separator, limit.rlim_cur >> 20);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

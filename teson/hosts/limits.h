@@ -6,7 +6,7 @@
 
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Lets this process and those it starts open as many files, and lock as much memory, as the system
 /// allows them: shells and service managers often begin with less.
@@ -22,4 +22,4 @@ Result<void> check_open_files(int workers, std::size_t token_shards);
 /// What to add to an error that a limit of memory may be behind; empty where there is none.
 std::string memory_limit_advice(std::string_view separator = ". ");
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -23,7 +23,7 @@
 #include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // A driver may hang.
@@ -123,4 +123,4 @@ std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers
   return *std::min_element(sizes.begin(), sizes.begin() + gpus) / sharing;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

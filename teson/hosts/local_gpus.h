@@ -6,7 +6,7 @@
 
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 bool has_gpu_driver();
 
@@ -34,4 +34,4 @@ int count_gpus(const std::string& devices);
 /// size.
 std::optional<double> gpu_bytes_per_worker(std::string_view devices, int workers);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -10,7 +10,7 @@
 
 #include "teson/base/file.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr std::int64_t day_ms = 24LL * 60 * 60 * 1000;
@@ -93,4 +93,4 @@ std::optional<std::size_t> next_line(std::vector<LogFile>& files, bool cut) {
   return next;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -11,7 +11,7 @@
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// The milliseconds of the day that a line of the log begins with ("12:00:01.123 I worker 1 …").
 std::optional<std::int64_t> time_of_day_ms(std::string_view line);
@@ -57,4 +57,4 @@ class LogFile {
 /// has one now.
 std::optional<std::size_t> next_line(std::vector<LogFile>& files, bool cut);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -6,7 +6,7 @@
 
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 class Logs : public testing::Test {
@@ -60,4 +60,4 @@ TEST_F(Logs, a_line_is_given_when_its_end_is_there) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

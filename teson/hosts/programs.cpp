@@ -25,7 +25,7 @@
 
 extern char** environ;
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 std::string variable(const char* name) {
   const char* const value = std::getenv(name);
@@ -181,4 +181,4 @@ Result<std::string> output_of(const std::vector<std::string>& words, const std::
              : fail(ErrorKind::failed, fmt::format("{}: {}", ended.error().message, *text));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -11,7 +11,7 @@
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// How `teson` ends. Documented in README and --help.
 enum ExitStatus { done = 0, failed = 1, user_error = 2, interrupted = 130 };
@@ -69,4 +69,4 @@ void kill_child(pid_t pid, const std::string& name);
 Result<std::string> output_of(const std::vector<std::string>& words, const std::string& input = "",
                               Instant deadline = Instant::max());
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

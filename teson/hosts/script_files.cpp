@@ -3,7 +3,7 @@
 #include "teson/base/file.h"
 #include "teson/base/file_exists.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 namespace fs = std::filesystem;
 
@@ -53,4 +53,4 @@ Result<ScriptFiles> script_files(const job::Config& config) {
   return files;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -7,7 +7,7 @@
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// In the run's folder if a host does not share that, or in a pod's /teson.
 inline constexpr const char* script_copy_folder = "script_copy";
@@ -19,4 +19,4 @@ using ScriptFiles = std::map<std::string, std::string>;
 /// script is a file on this host. An error, worded as a warning, if they are too large to send.
 Result<ScriptFiles> script_files(const job::Config& config);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -14,7 +14,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/job/model_kind.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 namespace fs = std::filesystem;
 
@@ -137,4 +137,4 @@ std::map<std::string, std::string> nccl_environment(const net::Address* controll
   return environment;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -9,7 +9,7 @@
 #include "teson/job/config.h"
 #include "teson/net/address.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// How the workers of a run are started.
 struct WorkerProgram {
@@ -36,4 +36,4 @@ WorkerProgram contained_worker_program(const job::Config& config, bool is_profil
 std::map<std::string, std::string> nccl_environment(const net::Address* controller,
                                                     const std::string& interface = "");
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

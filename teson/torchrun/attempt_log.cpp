@@ -1,6 +1,6 @@
 #include "teson/torchrun/attempt_log.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 Outcome AttemptLog::conclude(EndedAttempt attempt, const Progress& progress) {
   is_concluded_ = true;
@@ -14,4 +14,4 @@ Outcome AttemptLog::conclude(EndedAttempt attempt, const Progress& progress) {
   return decide_outcome(ended_, job_.settings.restarts_max);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

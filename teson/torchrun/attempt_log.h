@@ -9,7 +9,7 @@
 #include "teson/torchrun/outcome.h"
 #include "teson/torchrun/progress.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Collects the attempts that one group has made in this session, for `decide_outcome`.
 class AttemptLog {
@@ -37,4 +37,4 @@ class AttemptLog {
   bool is_concluded_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

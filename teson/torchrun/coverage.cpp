@@ -6,7 +6,7 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr Duration first_python_max = std::chrono::minutes(1);
@@ -66,4 +66,4 @@ void Coverage::on_unseen_steps(bool has_hooks) {
                               "and TESON_NODE, and leave out python's -I and -S"));
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

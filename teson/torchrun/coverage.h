@@ -4,12 +4,12 @@
 
 #include "teson/torchrun/progress.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Tells the user, once in a session, which steps and saves are seen and what a restart would do.
 class Coverage {
  public:
-  Coverage(const RunContext& run, JobProgress& job) : run_(run), job_(job) {}
+  Coverage(const controller::RunContext& run, JobProgress& job) : run_(run), job_(job) {}
 
   /// `elapsed`: the time since the attempt's start. `has_hooks`: a Python process has loaded
   /// Tesón's hooks.
@@ -20,9 +20,9 @@ class Coverage {
  private:
   enum class Told : std::uint8_t { nothing, no_steps, steps, no_saves, saves };
 
-  const RunContext& run_;
+  const controller::RunContext& run_;
   JobProgress& job_;
   Told told_ = Told::nothing;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -9,7 +9,7 @@
 #include "teson/torchrun/repetition.h"
 #include "teson/torchrun/stalls.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 TEST(AttemptLifecycle, a_kill_follows_a_signal_but_nothing_follows_a_kill) {
@@ -83,4 +83,4 @@ TEST(Torchrun, a_silent_rank_is_stuck_only_if_its_node_finds_it_idle) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

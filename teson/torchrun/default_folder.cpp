@@ -13,7 +13,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr auto claims_folder = ".claims";
@@ -29,8 +29,8 @@ bool has_living_controller(const job::RunPaths& paths) {
 DefaultFolder::DefaultFolder(std::string name, const std::string& endpoint)
     : name_(std::move(name)) {
   if (::access(file_exists(parent_) ? parent_.c_str() : ".", W_OK) != 0) {
-    std::string state = variable("XDG_STATE_HOME");
-    if (state.empty()) state = variable("HOME") + "/.local/state";
+    std::string state = hosts::variable("XDG_STATE_HOME");
+    if (state.empty()) state = hosts::variable("HOME") + "/.local/state";
     std::error_code code;
     const std::string here = std::filesystem::current_path(code);
     parent_ = fmt::format("{}/teson/{:016x}", state, hash64(here));
@@ -70,4 +70,4 @@ bool DefaultFolder::has_had_controller() const {
   return file_exists(pointer_);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

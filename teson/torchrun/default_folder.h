@@ -6,7 +6,7 @@
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Chooses the run folder of a command without --run-dir: teson-runs/NAME. The folder is not below
 /// runs/, TensorBoard's default, which scripts often clear; but a run that began in runs/ stays
@@ -35,4 +35,4 @@ class DefaultFolder {
   Fd claim_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 
 #include "teson/base/random.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // A node ends a test that hangs by itself, but it may take long to import torch.
@@ -16,7 +16,8 @@ constexpr Duration test_round_max = std::chrono::minutes(5);
 
 }  // namespace
 
-Diagnosis::Diagnosis(Parts& parts, const Nodes& nodes, const std::string& occasion, bool is_live)
+Diagnosis::Diagnosis(controller::Parts& parts, const Nodes& nodes, const std::string& occasion,
+                     bool is_live)
     : parts_(parts), nodes_(nodes), is_live_(is_live), alone_(parts.groups.shards()) {
   parts_.context.journal.warning(job::Topic::cost, occasion + ", so the hosts are tested");
   begin_round();
@@ -103,11 +104,11 @@ void Diagnosis::conclude() {
     } else {
       // The next attempt will tell, on a spare. Two hosts are too few for one to stand out.
       if (!is_live_ && (stands_out || (is_evidence && alone_.size() <= 2)))
-        parts_.cordon.add(nodes_.host(node), Cordon::Reason::suspect);
+        parts_.cordon.add(nodes_.host(node), controller::Cordon::Reason::suspect);
       if (doubts++ == 0) first_doubt = fmt::format("'{}': {}", nodes_.host(node), problem);
     }
   }
-  RunJournal& journal = parts_.context.journal;
+  controller::RunJournal& journal = parts_.context.journal;
   if (doubts > 0) {
     journal.warning(job::Topic::not_checked,
                     fmt::format("the tests give no verdict on {} of {} hosts; on {}", doubts,
@@ -122,8 +123,8 @@ void Diagnosis::blame(int node, const std::string& evidence) {
   if (!culprit_) culprit_ = node;
   parts_.cordon.on_unhealthy(nodes_.host(node), evidence);
   // Each reason counts, so this host is used only after the hosts that are merely suspect.
-  parts_.cordon.add(nodes_.host(node), Cordon::Reason::suspect);
+  parts_.cordon.add(nodes_.host(node), controller::Cordon::Reason::suspect);
   parts_.cordon.remember(nodes_.host(node), evidence);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

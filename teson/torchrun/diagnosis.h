@@ -10,7 +10,7 @@
 #include "teson/torchrun/nodes.h"
 #include "teson/torchrun/pairing.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Finds the faulty hosts of a failed or slow job when the ranks' reports name none. Each node
 /// tests its own GPUs, and then the nodes test their links in pairs
@@ -21,7 +21,8 @@ class Diagnosis {
  public:
   /// Begins at once. `occasion` completes "…, so the hosts are tested". `is_live`: the ranks still
   /// train, so a node whose GPUs have little memory to spare takes no part.
-  Diagnosis(Parts& parts, const Nodes& nodes, const std::string& occasion, bool is_live);
+  Diagnosis(controller::Parts& parts, const Nodes& nodes, const std::string& occasion,
+            bool is_live);
 
   void on_tested(int node, JsonFields& message);
   /// Returns whether the diagnosis is over, after which `tick` must not be called again. A stop of
@@ -46,7 +47,7 @@ class Diagnosis {
   void conclude();
   void blame(int node, const std::string& evidence);
 
-  Parts& parts_;
+  controller::Parts& parts_;
   const Nodes& nodes_;
   const bool is_live_;
   std::uint64_t round_ = 0;  ///< random, since an abandoned round may still be answered
@@ -59,4 +60,4 @@ class Diagnosis {
   std::optional<int> culprit_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

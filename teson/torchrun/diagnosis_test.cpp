@@ -8,7 +8,7 @@
 #include "teson/torchrun/pace.h"
 #include "teson/torchrun/pairing.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 using testing::ElementsAre;
@@ -138,4 +138,4 @@ TEST(Slowdown, is_reported_once_and_evaluations_are_none) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

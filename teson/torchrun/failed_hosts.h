@@ -5,12 +5,12 @@
 
 #include "teson/controller/control/parts.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Decides what a failed attempt means for its hosts, unless a Diagnosis has tested them.
 class FailedHosts {
  public:
-  explicit FailedHosts(Parts& parts) : parts_(parts) {}
+  explicit FailedHosts(controller::Parts& parts) : parts_(parts) {}
 
   void on_ranks_started();
   /// On the `hosts`, which are some of the attempt's `nodes`, a rank has outlived SIGKILL.
@@ -21,11 +21,11 @@ class FailedHosts {
   bool has_new_fault(const std::string& host) const;
 
  private:
-  Parts& parts_;
+  controller::Parts& parts_;
   std::multiset<std::string> failed_;
   // Of the attempt:
   std::set<std::string> unhealthy_at_start_;
   std::set<std::string> with_survivors_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -5,7 +5,7 @@
 
 #include "teson/base/enum_value.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 bool is_crash(const RankFailure& failure) {
@@ -83,4 +83,4 @@ RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set
   return aborted != failures.end() ? *aborted : failures.front();
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 
 #include "teson/base/json.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 struct RankFailure {
   /// Decisions go by this, and never by what a text mentions. A rank classifies its own exception
@@ -65,4 +65,4 @@ bool is_disk_full(const RankFailure& failure);
 RankFailure first_cause(const std::vector<RankFailure>& failures, const std::set<int>& suspects,
                         std::optional<int> returned = {});
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

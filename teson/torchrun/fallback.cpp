@@ -6,7 +6,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // One failed start may be the network's fault.
@@ -180,4 +180,4 @@ void Fallback::give_up(job::RunEnd& end) {
     restore_.push_back(label + "-undone");
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -6,7 +6,7 @@
 
 #include "teson/torchrun/job_progress.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// The checkpoint that a node has handed to the script. Without `paths`, the script chooses.
 struct Choice {
@@ -75,4 +75,4 @@ class Fallback {
   bool puts_back_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

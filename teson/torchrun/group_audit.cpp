@@ -5,7 +5,7 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // The groups' reports travel separately, so one group's may be many commits ahead.
@@ -42,4 +42,4 @@ GroupAudit::Commit& GroupAudit::commit_of(const Report& report) {
   return recent_.emplace_front(Commit{.quorum = report.quorum, .step = report.step});
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

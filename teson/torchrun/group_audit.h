@@ -7,7 +7,7 @@
 #include <string>
 #include <string_view>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Compares the weights of torchft's groups after each commit, each rank with the same rank of the
 /// other groups. python/teson/torchrun/groups/steps.py says which weights must be equal.
@@ -47,4 +47,4 @@ class GroupAudit {
   bool has_compared_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

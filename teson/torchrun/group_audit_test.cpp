@@ -2,7 +2,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 TEST(GroupAudit, compares_only_the_same_rank_in_the_same_commit) {
@@ -34,4 +34,4 @@ TEST(GroupAudit, tells_of_a_lasting_difference_once_and_forgets_one_that_has_hea
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

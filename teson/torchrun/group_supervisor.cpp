@@ -15,7 +15,7 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/file.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr Duration unseen_progress_min = std::chrono::minutes(5);
@@ -36,7 +36,7 @@ bool GroupSupervisor::runs() const {
 bool GroupSupervisor::holds_up_stop() const {
   const bool prepares = attempt_.instance == group().instance &&
                         attempt_.life.phase() < Phase::running &&
-                        group().life.phase() != ReplicaLifecycle::Phase::ended;
+                        group().life.phase() != controller::ReplicaLifecycle::Phase::ended;
   return runs() || (prepares && !history_.notes.undone.empty());
 }
 
@@ -218,9 +218,9 @@ void GroupSupervisor::on_node_refusal(int node, const std::string& text) {
   const std::string reason = fmt::format("on '{}': {}", host, text);
   if (!run_.first_commit)
     return parts_.stops.end_at_once({.reason = reason, .users_mistake = true});
-  using enum Cordon::Reason;
+  using enum controller::Cordon::Reason;
   parts_.cordon.add(host, run_.has_elastic_group() ? unhealthy : suspect);
-  parts_.groups.tell(group(), ReplicaLifecycle::Failed{{ErrorKind::failed, reason}});
+  parts_.groups.tell(group(), controller::ReplicaLifecycle::Failed{{ErrorKind::failed, reason}});
   run_.workers.kill(replica_, node, SIGKILL);
 }
 
@@ -311,7 +311,8 @@ void GroupSupervisor::settle(bool is_last) {
 RestartTimer::Phase GroupSupervisor::restart_phase() const {
   using enum RestartTimer::Phase;
   if (!runs())
-    return group().life.phase() == ReplicaLifecycle::Phase::stopping ? teardown : start_up;
+    return group().life.phase() == controller::ReplicaLifecycle::Phase::stopping ? teardown
+                                                                                 : start_up;
   if (!attempt_.life.has_ranks() && diagnosis_) return host_tests;
   if (!attempt_.life.is_running() || attempt_.teardown.has_failed()) return teardown;
   return progress().step() > 0 ? detection : start_up;
@@ -354,7 +355,7 @@ void GroupSupervisor::leave_if_asked() {
   if (run_.hosts.has_local_agent && !stops && !saves_->can_save() &&
       !attempt_.has_eviction_notice) {
     const std::string host = parts_.cordon.unhealthy_host_of(replica_);
-    attempt_.has_eviction_notice = parts_.cordon.has(host, Cordon::Reason::ordered_out);
+    attempt_.has_eviction_notice = parts_.cordon.has(host, controller::Cordon::Reason::ordered_out);
     if (attempt_.has_eviction_notice) pass_on(SIGTERM);
   }
   const std::string move = stops ? "" : reason_to_move();
@@ -417,7 +418,7 @@ Duration GroupSupervisor::cost_of_restart() const {
 }
 
 bool GroupSupervisor::can_test_hosts() const {
-  return run_.hosts.count > 0 && run_.hosts.health != HealthMode::ignore &&
+  return run_.hosts.count > 0 && run_.hosts.health != hosts::HealthMode::ignore &&
          !attempt_.ranks.is_empty() && !diagnosis_;
 }
 
@@ -604,17 +605,18 @@ void GroupSupervisor::on_failure() {
 
 void GroupSupervisor::on_attempt_end() {
   if (!attempt_.life.advance(Event::nodes_settled)) return;
-  Stops& stops = parts_.stops;
+  controller::Stops& stops = parts_.stops;
   fallback().on_restored();
   if (attempt_.sequel.run_end && attempt_.first_failure && progress().has_peers())
     return stops.give_up(attempt_.sequel.run_end->reason);
   if (attempt_.sequel.run_end) return stops.end(*attempt_.sequel.run_end);
   if (stops.is_stopping()) return;
   if (!attempt_.sequel.restart.empty()) {
-    parts_.groups.tell(group(),
-                       ReplicaLifecycle::Dismissed{attempt_.sequel.restart, /*is_planned=*/true});
+    parts_.groups.tell(group(), controller::ReplicaLifecycle::Dismissed{attempt_.sequel.restart,
+                                                                        /*is_planned=*/true});
   } else if (attempt_.first_failure) {
-    parts_.groups.tell(group(), ReplicaLifecycle::ScriptFailed{attempt_.first_failure->cause});
+    parts_.groups.tell(group(),
+                       controller::ReplicaLifecycle::ScriptFailed{attempt_.first_failure->cause});
     // The records name the host whose worker exits first.
     run_.workers.kill(replica_, *attempt_.first_failure->node, SIGKILL);
   } else {
@@ -622,4 +624,4 @@ void GroupSupervisor::on_attempt_end() {
   }
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

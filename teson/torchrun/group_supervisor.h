@@ -22,7 +22,7 @@
 #include "teson/torchrun/shared_job.h"
 #include "teson/torchrun/teardown.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Supervises one replica group: leads each attempt (one start of all ranks) through the phases of
 /// its Lifecycle. Passes the nodes' reports to Resumption, SaveSchedule, HangWatch and Teardown,
@@ -68,7 +68,7 @@ class GroupSupervisor {
   Fallback& fallback() { return resumption_.fallback(); }
   Snapshots& snapshots() { return resumption_.snapshots(); }
   const Stalls& stalls() const { return hangs_.stalls(); }
-  Group& group() const { return parts_.groups[replica_]; }
+  controller::Group& group() const { return parts_.groups[replica_]; }
   RankFailure first_failure() const { return attempt_.teardown.first_failure(stalls()); }
   bool has_hidden_cause() const { return attempt_.teardown.has_hidden_cause(stalls()); }
 
@@ -114,8 +114,8 @@ class GroupSupervisor {
 
   SharedJob& job_;
   const int replica_;
-  Parts& parts_ = job_.parts;
-  const RunContext& run_ = parts_.context;
+  controller::Parts& parts_ = job_.parts;
+  const controller::RunContext& run_ = parts_.context;
   const Settings& settings_ = job_.progress.settings;
   const History& history_ = job_.progress.history;
   const std::uint64_t session_ = entropy64();
@@ -135,4 +135,4 @@ class GroupSupervisor {
   RestartCheck check_{settings_.checks_restart};
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

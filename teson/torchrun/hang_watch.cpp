@@ -5,7 +5,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr Duration slow_step_max = std::chrono::minutes(30);
@@ -83,4 +83,4 @@ std::optional<HangWatch::Hang> HangWatch::poll(const Status& status) {
               .may_be_slow = hang != HangLimit::Hang::by_option && stalls_.stuck() < slow_step_max};
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -13,7 +13,7 @@
 #include "teson/torchrun/shared_job.h"
 #include "teson/torchrun/stalls.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Polls the ranks of one group, warns of the stalls that Stalls finds and shows their stacks, and
 /// reports a stall that has reached its HangLimit.
@@ -64,4 +64,4 @@ class HangWatch {
   std::set<int> resting_nodes_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

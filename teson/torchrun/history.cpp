@@ -9,7 +9,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // Kernels need not be deterministic, and DDP's first step uses other buckets.
@@ -275,4 +275,4 @@ std::map<std::string, History::Difference> History::compare(const Fingerprint& f
   return found;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -12,7 +12,7 @@
 #include "teson/base/json.h"
 #include "teson/torchrun/samples.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Digests of sampled elements of the weights and of the optimizer state. Each rank mixes its
 /// number into its digests, and a job's digests are the sums over its ranks. 0: there was nothing
@@ -150,4 +150,4 @@ struct History {
 
 Fingerprint sum_of(const std::map<int, Fingerprint>& ranks);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 
 #include "teson/job/summary.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr auto history_file = "fingerprints.jsonl";
@@ -23,7 +23,8 @@ History read_history(const job::RunPaths& paths) {
   return history;
 }
 
-Result<JobProgress> JobProgress::open(const RunContext& run, Supervisor::Reports reports) {
+Result<JobProgress> JobProgress::open(const controller::RunContext& run,
+                                      controller::Supervisor::Reports reports) {
   const Settings settings = Settings::of(run.config);
   History history = read_history(run.paths);
   // The user has stopped a new run before its first checkpoint, and wants the earlier one back.
@@ -32,7 +33,8 @@ Result<JobProgress> JobProgress::open(const RunContext& run, Supervisor::Reports
     TESON_TRY_VOID(run.journal.switch_run(earlier + "-undone", earlier));
     history = read_history(run.paths);
   }
-  TESON_TRY(auto file, RecordFile::open(run.journal.storage(), run.paths.dir / history_file));
+  TESON_TRY(auto file,
+            controller::RecordFile::open(run.journal.storage(), run.paths.dir / history_file));
   JobProgress progress{.journal = run.journal,
                        .settings = settings,
                        .reports = std::move(reports),
@@ -74,10 +76,10 @@ void JobProgress::set_unfinished_step(std::int64_t step) {
     record_notes(/*is_durable=*/false);
 }
 
-void JobProgress::begin_new_run(const RunContext& run, const std::string& label,
+void JobProgress::begin_new_run(const controller::RunContext& run, const std::string& label,
                                 std::int64_t began_ns) {
   auto reopened = journal.switch_run(run.paths.dir / "earlier" / label).and_then([&] {
-    return RecordFile::open(journal.storage(), run.paths.dir / history_file);
+    return controller::RecordFile::open(journal.storage(), run.paths.dir / history_file);
   });
   if (reopened) {
     file = std::move(*reopened);
@@ -90,4 +92,4 @@ void JobProgress::begin_new_run(const RunContext& run, const std::string& label,
   record_notes(/*is_durable=*/true);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -13,7 +13,7 @@
 #include "teson/torchrun/repetition.h"
 #include "teson/torchrun/restart_timer.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Returns an empty history if the run has none.
 History read_history(const job::RunPaths& paths);
@@ -21,7 +21,8 @@ History read_history(const job::RunPaths& paths);
 /// The progress that all replica groups of a job share: its history, and the file that records the
 /// history. A job has several groups only with torchft.
 struct JobProgress {
-  static Result<JobProgress> open(const RunContext& run, Supervisor::Reports reports);
+  static Result<JobProgress> open(const controller::RunContext& run,
+                                  controller::Supervisor::Reports reports);
 
   /// Appends to fingerprints.jsonl. A failure is only a warning. A durable line is on disk
   /// when this returns, unless the storage has stalled for some seconds.
@@ -31,16 +32,17 @@ struct JobProgress {
   /// Starts a new run when the repeated command turns out to be another experiment. Moves the
   /// records aside, and forgets the history. `label` and `began_ns` are those of the current
   /// attempt, whose files belong to the new run.
-  void begin_new_run(const RunContext& run, const std::string& label, std::int64_t began_ns);
+  void begin_new_run(const controller::RunContext& run, const std::string& label,
+                     std::int64_t began_ns);
   /// Times what a group does from the job's last step on.
   RestartTimer& restart_timer(int replica) {
     return restart_timers.try_emplace(replica, last_step.value_or(now())).first->second;
   }
 
-  RunJournal& journal;
+  controller::RunJournal& journal;
   Settings settings;
-  Supervisor::Reports reports;
-  RecordFile file;
+  controller::Supervisor::Reports reports;
+  controller::RecordFile file;
   bool has_failed_to_record = false;
   History history{};
   /// Set from the start of a later session until it is known whether the session continues the run.
@@ -67,4 +69,4 @@ struct JobProgress {
   std::int64_t save_gap_steps = 0;  ///< the steps since the previous checkpoint
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

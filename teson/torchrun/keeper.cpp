@@ -25,7 +25,7 @@
 #include "teson/net/own_host.h"
 #include "teson/torchrun/links.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // The controller's own output may be blocked for long, as by a pager.
@@ -160,10 +160,10 @@ Result<void> run_keeper(const std::string& python) {
   }
   auto command = data::python_command("teson.torchrun.node.loop", python);
   command.push_back(host);
-  TESON_TRY(const pid_t node_pid, start_child(command, {.input = theirs.get()}));
+  TESON_TRY(const pid_t node_pid, hosts::start_child(command, {.input = theirs.get()}));
   theirs.reset();
   pass_lines(relay, node_pid, proc->actor(*relay.observer).within(reply_wait_max));
-  return proc->stopping() ? Result<void>() : wait_child(node_pid, python);
+  return proc->stopping() ? Result<void>() : hosts::wait_child(node_pid, python);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

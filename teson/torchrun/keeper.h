@@ -4,7 +4,7 @@
 
 #include "teson/base/error.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Runs the keeper: the worker process of one node for one attempt. The keeper starts
 /// teson.torchrun.node with the interpreter `python`, and relays messages between that node process
@@ -12,4 +12,4 @@ namespace teson::cluster::torchrun {
 /// the ranks. Call this function before any thread is started.
 Result<void> run_keeper(const std::string& python);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

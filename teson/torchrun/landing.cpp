@@ -6,7 +6,7 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 std::string started_over(const Save& save) {
@@ -341,4 +341,4 @@ std::string refusal_of(const Landing& landing) {
           : "Save every model and optimizer, and load them on every rank");
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -7,7 +7,7 @@
 
 #include "teson/torchrun/history.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// The resume point of a restarted script: the step of the run's history whose state the script has
 /// loaded, and how well the state matches.
@@ -43,4 +43,4 @@ Landing locate_torchft(const History& history, std::int64_t counted, const Sampl
 /// The error for a wrong landing, with its remedies.
 std::string refusal_of(const Landing& landing);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

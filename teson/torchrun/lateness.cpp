@@ -8,7 +8,7 @@
 #include "teson/torchrun/job_progress.h"
 #include "teson/torchrun/options.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // Only the file system's times are compared, since this host's clock may differ. Without a summary,
@@ -44,4 +44,4 @@ bool Lateness::has_missed_run(const std::filesystem::path& folder) const {
          option(*completed, "rdzv-id") == option(config_, "rdzv-id") && !has_newer_input(paths);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

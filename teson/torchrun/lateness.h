@@ -4,7 +4,7 @@
 
 #include "teson/job/config.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Tells a launcher that has missed its job, such as a spare, from one whose job has yet to begin
 /// in the folder of an earlier run.
@@ -23,4 +23,4 @@ class Lateness {
   const std::filesystem::file_time_type earlier_end_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -10,7 +10,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 struct LatenessTest : testing::Test {
@@ -75,4 +75,4 @@ TEST_F(LatenessTest, a_run_that_completes_meanwhile_may_have_other_arguments) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -1,6 +1,6 @@
 #include "teson/torchrun/lifecycle.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 bool Lifecycle::advance(Event event) {
   struct Transition {
@@ -25,4 +25,4 @@ bool Lifecycle::advance(Event event) {
   return false;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -2,7 +2,7 @@
 
 #include <cstdint>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// The state machine of an attempt, which is one start of all ranks. A lost node ends the attempt
 /// in any phase. docs/internals/architecture.md follows an attempt through its phases. Pure.
@@ -44,4 +44,4 @@ class Lifecycle {
   Phase last_with_ranks_ = Phase::running;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -9,7 +9,7 @@
 #include "teson/actor/endpoints.h"
 
 // These actors carry the lines of messages.h.
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Receives the nodes' reports in the controller.
 class NodeObserver {
@@ -41,4 +41,4 @@ class JobEnd {
   std::atomic<int>& status_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

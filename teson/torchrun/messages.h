@@ -9,7 +9,7 @@
 // The controller and python/teson/torchrun/ exchange JSON objects, one on each line. The field
 // "kind" names one of these enumerators. python/teson/torchrun/messages.py has a class for each,
 // which declares the other fields and their types. A node refuses an order with other fields.
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// A report from a node to the controller, listed in the order of an attempt.
 enum class NodeReport : std::uint8_t {
@@ -96,4 +96,4 @@ std::optional<Kind> kind_named(std::string_view name) {
   return std::nullopt;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

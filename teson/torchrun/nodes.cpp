@@ -10,7 +10,7 @@
 
 #include "teson/torchrun/shared_job.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 std::vector<int> rank_nodes(const std::vector<NodeName>& nodes,
                             const std::vector<NodeName>& before) {
@@ -116,4 +116,4 @@ void Nodes::start(nlohmann::ordered_json fields) {
   }
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

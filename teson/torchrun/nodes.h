@@ -9,7 +9,7 @@
 #include "teson/base/json.h"
 #include "teson/torchrun/messages.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 struct SharedJob;
 
@@ -74,4 +74,4 @@ class Nodes {
   bool has_store_failed_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -10,7 +10,7 @@
 #include "teson/base/enum_value.h"
 #include "teson/base/parse_number.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr auto streams = "[0-3]|[0-9]+:[0-3](,[0-9]+:[0-3])*";
@@ -134,4 +134,4 @@ Settings Settings::of(const job::Config& config) {
   return settings;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -10,7 +10,7 @@
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// An option of `teson torchrun` that is kept in script.options.
 struct Option {
@@ -52,4 +52,4 @@ struct Settings {
   static Settings of(const job::Config& config);
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 
 #include "teson/controller/control/group_restarts.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 using Attempts = std::span<const EndedAttempt>;
@@ -60,8 +60,8 @@ std::optional<int> hopeless_streak(Attempts attempts) {
     if (name_of(*each.failure) == name_of(*last.failure)) ++alike;
     if (each.may_get_further) break;
   }
-  const bool is_hopeless =
-      failures >= GroupRestarts::kills_max || (!is_kill(*last.failure) && alike >= tries_alike_max);
+  const bool is_hopeless = failures >= controller::GroupRestarts::kills_max ||
+                           (!is_kill(*last.failure) && alike >= tries_alike_max);
   return is_hopeless ? std::optional(failures) : std::nullopt;
 }
 
@@ -88,4 +88,4 @@ Outcome decide_outcome(Attempts attempts, int restarts_max) {
   return {Outcome::Kind::restarts};
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -7,7 +7,7 @@
 
 #include "teson/torchrun/failures.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// What is known of an attempt that is over.
 struct EndedAttempt {
@@ -43,4 +43,4 @@ int count_failures(std::span<const EndedAttempt> attempts);
 /// are those of the table in docs/reference/torchrun.md, "Restart or end". Pure.
 Outcome decide_outcome(std::span<const EndedAttempt> attempts, int restarts_max);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -13,7 +13,7 @@
 #include "teson/base/file.h"
 #include "teson/base/lines.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 using Ending = RankFailure::Kind;
@@ -157,4 +157,4 @@ TEST(Outcome, failures_without_a_new_step_end_the_run) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -4,7 +4,7 @@
 #include <cmath>
 #include <utility>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 void HangLimit::on_first_step(Duration since_start, double step_seconds) {
   step_limit_ =
@@ -56,4 +56,4 @@ std::optional<double> Slowdown::on_step(double seconds) {
   return median / std::exchange(usual_, median);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -10,7 +10,7 @@
 #include "teson/torchrun/stalls.h"
 
 // Limits for hangs and slowdowns, learned from a job's earlier steps and attempts. Pure.
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Decides when a stall counts as a hang and ends the attempt. If the limit was Tesón's own guess,
 /// the next attempt gets a longer limit, so that a job that is only slow still finishes.
@@ -62,4 +62,4 @@ class Slowdown {
   double patience_seconds_ = 30;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -5,7 +5,7 @@
 
 #include "teson/hosts/health/link_survey.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr int pairing_rounds_max = 4;
@@ -25,7 +25,7 @@ double Pairing::best(int node) const {
 }
 
 bool Pairing::has_passed(int node) const {
-  return best(node) > LinkSurvey::slow_fraction * typical_;
+  return best(node) > hosts::LinkSurvey::slow_fraction * typical_;
 }
 
 bool Pairing::is_bad(int node) const {
@@ -64,4 +64,4 @@ std::vector<Pairing::Pair> Pairing::next_round() {
   return pairs;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

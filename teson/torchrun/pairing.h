@@ -4,7 +4,7 @@
 #include <utility>
 #include <vector>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Finds the nodes with bad links, in rounds of pairwise tests. A failed test does not tell which
 /// node is at fault, so both nodes are paired again with nodes that have passed. Rates are in bytes
@@ -32,4 +32,4 @@ class Pairing {
   int rounds_ = 0;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // If some ranks have no optimizer, no step is ever complete. A save then counts as over once a rank
@@ -25,7 +25,8 @@ Instant Progress::Step::began() const {
   return ended - from_seconds(seconds);
 }
 
-Progress::Progress(const RunContext& run, JobProgress& job, int replica, bool expects_older)
+Progress::Progress(const controller::RunContext& run, JobProgress& job, int replica,
+                   bool expects_older)
     : run_(run), job_(job), replica_(replica), check_(history_, expects_older) {
   end();
   if (!has_peers()) job_.saved.clear();
@@ -354,4 +355,4 @@ void Progress::on_difference(const std::string& text, bool is_unsound) {
   }
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

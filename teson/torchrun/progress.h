@@ -11,7 +11,7 @@
 #include "teson/torchrun/resume_check.h"
 #include "teson/torchrun/saves.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Turns the reports of one attempt's ranks into the job's steps and checkpoints. After a restart,
 /// steps are held back until the verdict (the result of the resume check), since only the accepted
@@ -19,7 +19,7 @@ namespace teson::cluster::torchrun {
 class Progress {
  public:
   /// `expects_older`: as for ResumeCheck.
-  Progress(const RunContext& run, JobProgress& job, int replica, bool expects_older);
+  Progress(const controller::RunContext& run, JobProgress& job, int replica, bool expects_older);
 
   void set_world_size(int world_size) { world_size_ = world_size; }
   int world_size() const { return world_size_; }
@@ -96,7 +96,7 @@ class Progress {
   void check_data(const Fingerprint& print);
   void on_difference(const std::string& text, bool is_unsound);
 
-  const RunContext& run_;
+  const controller::RunContext& run_;
   JobProgress& job_;
   History& history_ = job_.history;
   const int replica_;
@@ -126,4 +126,4 @@ class Progress {
   std::string other_data_;          ///< the first difference that other draws may still explain
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -5,7 +5,7 @@
 #include "teson/base/json.h"
 #include "teson/torchrun/messages.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Which ranks have joined one attempt, and where their script stands. Pure.
 class RankRoster {
@@ -56,4 +56,4 @@ class RankRoster {
   bool was_signalled_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -18,7 +18,7 @@
 #include "teson/net/own_host.h"
 #include "teson/torchrun/options.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // Kubernetes publishes a pod's name some time after the pod has started.
@@ -80,7 +80,7 @@ Result<std::optional<Rendezvous>> find_rendezvous(const job::Config& config) {
   // The endpoint may be a service's address, and /etc/hosts may map a host's own name to loopback.
   TESON_TRY(std::string host, net::own_host_towards(endpoint));
   if (!endpoint.is_loopback() && (host.starts_with("127.") || host == "::1")) {
-    TESON_TRY(const net::Address outward, listen_address({}));
+    TESON_TRY(const net::Address outward, hosts::listen_address({}));
     host = outward.host();
   } else if (claim) {
     host = endpoint.host();
@@ -105,7 +105,7 @@ Result<net::Address> stand_in_address(const net::Address& endpoint) {
   auto own = net::own_host_towards(endpoint).and_then(
       [](const std::string& host) { return net::Address::tcp(host, 0); });
   if (own && own->is_loopback() == endpoint.is_loopback()) return own;
-  return listen_address({});
+  return hosts::listen_address({});
 }
 
 void export_to_node(const job::Config& config) {
@@ -117,4 +117,4 @@ void export_to_node(const job::Config& config) {
   ::setenv("TESON_LAUNCHER", dump_json(own).c_str(), 1);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

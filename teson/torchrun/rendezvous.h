@@ -8,7 +8,7 @@
 #include "teson/job/config.h"
 #include "teson/net/address.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// This launcher's role in a job with one launcher per node, as under srun or Kubeflow.
 struct Rendezvous {
@@ -32,4 +32,4 @@ Result<net::Address> stand_in_address(const net::Address& endpoint);
 /// controller's. Its node inherits the variable (python/teson/torchrun/node/launcher.py).
 void export_to_node(const job::Config& config);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -10,7 +10,7 @@
 
 #include "teson/torchrun/saves.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr std::size_t changes_shown_max = 5;
@@ -64,4 +64,4 @@ std::string Repetition::reason_for_new_run(const History& history, const Start& 
   return "the script saves to another folder";
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -5,7 +5,7 @@
 
 #include "teson/torchrun/landing.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Decides whether a repeated command continues its earlier run, as after a requeue, or is another
 /// experiment whose settings are not on the command line. Follows the table in
@@ -32,4 +32,4 @@ struct Repetition {
                                  const Save* save) const;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

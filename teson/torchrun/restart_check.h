@@ -6,7 +6,7 @@
 
 #include "teson/torchrun/progress.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// The state of --check, which restarts a job once after its first checkpoint, and compares the
 /// repeated steps. Pure.
@@ -40,4 +40,4 @@ class RestartCheck {
   Phase phase_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

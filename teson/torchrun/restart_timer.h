@@ -8,7 +8,7 @@
 #include "teson/base/clock.h"
 #include "teson/job/records.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Divides the time from a job's last step to the end of its next step into the phases of a
 /// restart. If several attempts are needed, their phases add up. It reads no clock.
@@ -59,4 +59,4 @@ class RestartTimer {
   Instant started_up_{};
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -4,7 +4,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 using namespace std::chrono_literals;
@@ -40,4 +40,4 @@ TEST(RestartTimer, the_usual_time_of_a_step_is_no_cost_wherever_it_is_spent) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -5,7 +5,7 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // For so many steps, ranks sample each further optimizer before its first update.
@@ -96,4 +96,4 @@ bool ResumeCheck::is_due_before(const Write& write, bool needs_paths) const {
   return saves && !repeats_stage();
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

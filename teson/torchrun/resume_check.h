@@ -6,7 +6,7 @@
 #include "teson/torchrun/landing.h"
 #include "teson/torchrun/saves.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Tracks the resume point (Landing) of a restarted script until a verdict is due. The script may
 /// first warm up or repeat a stage, so any jump in its state may be the load of its checkpoint. A
@@ -53,4 +53,4 @@ class ResumeCheck {
   bool has_new_samples_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -6,7 +6,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 void Resumption::begin_attempt(std::string label) {
   const bool may_have_saved =
@@ -243,4 +243,4 @@ void Resumption::announce_same_run(const std::string& more) {
                   has_changes ? ", although " + job_.repetition->describe_changes() : "", more));
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

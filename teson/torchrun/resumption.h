@@ -10,7 +10,7 @@
 #include "teson/torchrun/progress.h"
 #include "teson/torchrun/snapshots.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// What follows an attempt, unless its ranks simply succeed or fail: a restart or the end of the
 /// run. `run_end` takes precedence.
@@ -25,7 +25,7 @@ struct Sequel {
 /// continue from the state that its script has loaded.
 class Resumption {
  public:
-  Resumption(const RunContext& run, JobProgress& job, const Nodes& nodes, int replica)
+  Resumption(const controller::RunContext& run, JobProgress& job, const Nodes& nodes, int replica)
       : run_(run), job_(job), nodes_(nodes), replica_(replica) {}
 
   /// `label` names the attempt's kept files.
@@ -75,7 +75,7 @@ class Resumption {
   void begin_new_run(const std::string& reason);
   void announce_same_run(const std::string& more);
 
-  const RunContext& run_;
+  const controller::RunContext& run_;
   JobProgress& job_;
   const Nodes& nodes_;
   const int replica_;
@@ -89,4 +89,4 @@ class Resumption {
   Choice choice_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

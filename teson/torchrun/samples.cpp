@@ -6,7 +6,7 @@
 
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 using Likeness = Comparison::Finding;
@@ -147,4 +147,4 @@ std::optional<Comparison> compare_samples(const Samples& loaded, const Samples& 
   return result;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 
 #include "teson/base/json.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Digests of some elements of every parameter that one call of an optimizer updates, on one rank.
 /// python/teson/torchrun/steps.py calls these parameters a unit.
@@ -56,4 +56,4 @@ struct Comparison {
 std::optional<Comparison> compare_samples(const Samples& loaded, const Samples& known,
                                           const Samples& initial);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -7,7 +7,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // A save counts as complete only after the next step, and a thread may begin to write it later.
@@ -76,4 +76,4 @@ void SaveRequests::request_snapshot(const Nodes& nodes, std::string snapshot) {
   nodes.tell_all(Order::hold, {});
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

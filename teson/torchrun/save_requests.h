@@ -9,7 +9,7 @@
 #include "teson/base/clock.h"
 #include "teson/torchrun/nodes.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Makes the ranks of one attempt save at the same step. Each rank names its next step boundary and
 /// waits there; all ranks then save at the latest boundary named. A framework offers such saves
@@ -56,4 +56,4 @@ class SaveRequests {
   bool is_ignored_ = false;  ///< The script has not saved since the latest order.
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

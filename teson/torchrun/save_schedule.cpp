@@ -5,7 +5,7 @@
 
 #include <nlohmann/json.hpp>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 void SaveSchedule::on_report(RankReport kind, JsonFields& message) {
   requests_.on_report(nodes_, progress().world_size(), kind, message);
@@ -67,4 +67,4 @@ bool SaveSchedule::may_leave(bool is_stop) {
   return is_stop && !can_save();
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

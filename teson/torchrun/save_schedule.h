@@ -8,7 +8,7 @@
 #include "teson/torchrun/save_requests.h"
 #include "teson/torchrun/shared_job.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Decides when the ranks of one attempt are asked to save: on a timer, and before the attempt
 /// leaves its hosts for a stop or a move. SaveRequests carries out each request.
@@ -56,4 +56,4 @@ class SaveSchedule {
   std::int64_t announced_step_ = 0;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

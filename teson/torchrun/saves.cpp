@@ -7,7 +7,7 @@
 
 #include "teson/torchrun/job_progress.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr std::size_t paths_per_save_max = 32;
@@ -155,4 +155,4 @@ void OpenSaves::record(const Open& open, bool is_durable) {
   job_.record(as_json(save, *open.index), is_durable);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -13,7 +13,7 @@
 #include "teson/base/clock.h"
 #include "teson/torchrun/history.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 struct JobProgress;
 
@@ -82,4 +82,4 @@ class OpenSaves {
   std::vector<std::string> obsolete_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -11,12 +11,12 @@
 #include "teson/torchrun/group_audit.h"
 #include "teson/torchrun/links.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// What the supervisors of a job's groups share.
 struct SharedJob {
-  Parts& parts;
-  MeshWorkers& workers;
+  controller::Parts& parts;
+  controller::MeshWorkers& workers;
   JobProgress progress;
   std::optional<actor::ActorMesh<NodeLink>> links{};
   std::set<std::string> said{};
@@ -30,4 +30,4 @@ struct SharedJob {
   }
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

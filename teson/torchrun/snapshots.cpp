@@ -10,7 +10,7 @@
 
 #include "teson/torchrun/failures.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr int snapshot_failures_max = 3;
@@ -24,7 +24,7 @@ void raise_to(double& figure, double value) {
 
 }  // namespace
 
-Snapshots::Snapshots(const RunContext& run, JobProgress& job) : run_(run), job_(job) {
+Snapshots::Snapshots(const controller::RunContext& run, JobProgress& job) : run_(run), job_(job) {
   const Settings& settings = job.settings;
   if (!settings.resume.empty()) why_given_up_ = "--resume chooses the checkpoint";
   if (std::isinf(settings.snapshot_seconds.value_or(0)) ||
@@ -210,7 +210,7 @@ void Snapshots::advise(const std::string& reason) {
   if (explained_.insert(reason).second) run_.journal.show("teson takes no snapshots: " + reason);
   if (job_.saved.empty() || std::exchange(has_advised_, true)) return;
   const double stall = job_.save_stall_seconds;
-  const FailureRate rate = run_.failure_rate.established(now());
+  const controller::FailureRate rate = run_.failure_rate.established(now());
   const double best = rate.best_interval_seconds(stall, stall, now());
   run_.journal.show(fmt::format(
       "the script's save stalls it for {:.1f} s. With a failure every {:.2g} h, it loses least by "
@@ -287,4 +287,4 @@ void Snapshots::drop() {
   if (!notes_.snapshot.path.empty()) replace_by({});
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -10,7 +10,7 @@
 
 #include "teson/torchrun/progress.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Decides when the ranks take a snapshot, and whether an attempt resumes from one. A snapshot is a
 /// checkpoint in the framework's own format that the script never sees;
@@ -18,7 +18,7 @@ namespace teson::cluster::torchrun {
 /// than the script's own checkpoint, and one snapshot in progress. The run's Notes record both.
 class Snapshots {
  public:
-  Snapshots(const RunContext& run, JobProgress& job);
+  Snapshots(const controller::RunContext& run, JobProgress& job);
 
   /// Returns the field "snapshot" of `start`.
   nlohmann::ordered_json begin_attempt(int processes);
@@ -92,7 +92,7 @@ class Snapshots {
   std::string reason_against(const Progress& progress, double interval) const;
   void advise(const std::string& reason);
 
-  const RunContext& run_;
+  const controller::RunContext& run_;
   JobProgress& job_;
   Notes& notes_ = job_.history.notes;
   Attempt attempt_;
@@ -109,4 +109,4 @@ class Snapshots {
   std::vector<std::string> obsolete_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -9,7 +9,7 @@
 
 #include "teson/controller/telemetry/stack_groups.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr int ranks_per_tick = 1024;
@@ -111,8 +111,9 @@ std::optional<std::string> Stalls::judge(std::int64_t steps) {
   const char* const no_suspect = rest_ticks_ > 0 ? "all ranks are idle before their first step"
                                                  : "no rank is behind the others";
   const std::string who = suspects_.empty() ? no_suspect
-                          : silent.empty()  ? "the others wait for " + name_ranks(suspects_)
-                                            : "there is no answer from " + name_ranks(suspects_);
+                          : silent.empty()
+                              ? "the others wait for " + controller::name_ranks(suspects_)
+                              : "there is no answer from " + controller::name_ranks(suspects_);
   return fmt::format("possible hang: no step or collective for {:.0f} s, and {}",
                      to_seconds(stalled()), who);
 }
@@ -140,7 +141,7 @@ std::optional<std::string> Stalls::find_straggler(const std::set<int>& late) {
   }
   if (stragglers.empty()) return std::nullopt;
   return fmt::format("straggler: the others wait for {} about {:.0f}% of the time",
-                     name_ranks(stragglers), 100 * worst);
+                     controller::name_ranks(stragglers), 100 * worst);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

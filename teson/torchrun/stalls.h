@@ -10,7 +10,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/json.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// A rank's answer to a poll: how many collectives it has issued, and whether it is stuck.
 struct Collectives {
@@ -92,4 +92,4 @@ class Stalls {
   std::set<std::int64_t> window_steps_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -12,7 +12,7 @@
 #include "teson/base/random.h"
 #include "teson/net/attached_descriptor.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 // If the socket cannot be made, the nodes do without the streams, as they do on other hosts.
 StreamLender::StreamLender() : listener_(::socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
@@ -48,4 +48,4 @@ void StreamLender::serve() const {
   }
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

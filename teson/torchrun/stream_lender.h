@@ -3,7 +3,7 @@
 #include "teson/base/fd.h"
 #include "teson/base/thread.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Hands this process's standard input, output and error to the nodes on its host, which are its
 /// descendants but do not inherit the streams. So ranks read the launcher's input, as under
@@ -24,4 +24,4 @@ class StreamLender {
   Thread thread_;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,12 +8,13 @@
 #include "teson/torchrun/resume_check.h"
 #include "teson/torchrun/stalls.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 TEST(StackGroups, the_rarest_place_comes_first) {
-  EXPECT_EQ(group_stacks({{0, "a\nb"}, {1, "a\nb"}, {2, "a\nb"}, {3, "c"}, {4, "a\nb"}}),
-            "rank 3:\n  c\nranks 0-2, 4:\n  a\n  b\n");
+  EXPECT_EQ(
+      controller::group_stacks({{0, "a\nb"}, {1, "a\nb"}, {2, "a\nb"}, {3, "c"}, {4, "a\nb"}}),
+      "rank 3:\n  c\nranks 0-2, 4:\n  a\n  b\n");
 }
 
 TEST(Torchrun, a_victim_that_reports_first_is_not_blamed) {
@@ -145,4 +146,4 @@ TEST(Torchrun, a_second_stage_that_starts_over_is_due_at_its_first_save) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

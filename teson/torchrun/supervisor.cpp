@@ -11,7 +11,7 @@
 #include "teson/base/lines.h"
 #include "teson/torchrun/group_supervisor.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 constexpr Duration farewell_max = std::chrono::seconds(2);
@@ -72,9 +72,10 @@ class Listener final : public NodeObserver {
   std::deque<Messages> recent_;  // so that this thread frees them too
 };
 
-class JobSupervisor final : public Supervisor {
+class JobSupervisor final : public controller::Supervisor {
  public:
-  JobSupervisor(Parts& parts, MeshWorkers& workers, EventQueue& queue, JobProgress progress)
+  JobSupervisor(controller::Parts& parts, controller::MeshWorkers& workers,
+                hosts::EventQueue& queue, JobProgress progress)
       : job_{.parts = parts, .workers = workers, .progress = std::move(progress)},
         listener_(workers.system().host<NodeObserver>(
             "nodes",
@@ -93,12 +94,12 @@ class JobSupervisor final : public Supervisor {
 
  private:
   void on_messages(std::uint64_t instance, int node, const Messages& messages);
-  StackSurvey::Calls ask_for_stacks();
+  controller::StackSurvey::Calls ask_for_stacks();
   void end_if_complete();
 
   SharedJob job_;
-  Parts& parts_ = job_.parts;
-  const RunContext& run_ = parts_.context;
+  controller::Parts& parts_ = job_.parts;
+  const controller::RunContext& run_ = parts_.context;
   const std::shared_ptr<Backlog> backlog_ = std::make_shared<Backlog>();
   const actor::ActorRef<NodeObserver> listener_;
   std::deque<GroupSupervisor> groups_;
@@ -107,7 +108,7 @@ class JobSupervisor final : public Supervisor {
 
 void JobSupervisor::on_messages(std::uint64_t instance, int node, const Messages& messages) {
   backlog_->remove();
-  const Group* const group = parts_.groups.find(instance);
+  const controller::Group* const group = parts_.groups.find(instance);
   if (group == nullptr || parts_.stops.has_ended()) return;
   for (const nlohmann::json& json : *messages) {
     JsonFields message(json);
@@ -116,8 +117,8 @@ void JobSupervisor::on_messages(std::uint64_t instance, int node, const Messages
 }
 
 // The survey counts the ranks in the order of these calls.
-StackSurvey::Calls JobSupervisor::ask_for_stacks() {
-  StackSurvey::Calls ranked;
+controller::StackSurvey::Calls JobSupervisor::ask_for_stacks() {
+  controller::StackSurvey::Calls ranked;
   for (auto& [worker, call] : job_.workers.ask_for_stacks()) {
     const int node = worker % run_.shards();
     const int rank = groups_[worker / run_.shards()].nodes().node_rank(node);
@@ -197,11 +198,11 @@ void JobSupervisor::finish() {
 
 }  // namespace
 
-Result<std::unique_ptr<Supervisor>> open_supervisor(Parts& parts, MeshWorkers& workers,
-                                                    EventQueue& queue,
-                                                    const Supervisor::Reports& reports) {
+Result<std::unique_ptr<controller::Supervisor>> open_supervisor(
+    controller::Parts& parts, controller::MeshWorkers& workers, hosts::EventQueue& queue,
+    const controller::Supervisor::Reports& reports) {
   TESON_TRY(JobProgress progress, JobProgress::open(parts.context, reports));
   return std::make_unique<JobSupervisor>(parts, workers, queue, std::move(progress));
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -5,13 +5,13 @@
 #include "teson/base/error.h"
 #include "teson/controller/control/supervisor.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// The OpenSupervisor of `teson torchrun` (docs/guides/torchrun.md). The controller sees the job as
 /// one replica (several with torchft) whose shards are nodes, and the supervisor has a
 /// GroupSupervisor for each replica.
-Result<std::unique_ptr<Supervisor>> open_supervisor(Parts& parts, MeshWorkers& workers,
-                                                    EventQueue& queue,
-                                                    const Supervisor::Reports& reports);
+Result<std::unique_ptr<controller::Supervisor>> open_supervisor(
+    controller::Parts& parts, controller::MeshWorkers& workers, hosts::EventQueue& queue,
+    const controller::Supervisor::Reports& reports);
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

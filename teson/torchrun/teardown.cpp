@@ -3,7 +3,7 @@
 #include <chrono>
 #include <utility>
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // A rank that raises needs about this long to exit, which is when torchrun ends the other ranks.
@@ -50,4 +50,4 @@ bool Teardown::has_hidden_cause(const Stalls& stalls) const {
   return is_hang(first) || is_victim(first) || stalls.stuck() >= Stalls::lasting_min;
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 #include "teson/torchrun/failures.h"
 #include "teson/torchrun/stalls.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Collects how the ranks of one attempt fail and exit, and says when the remaining ranks have been
 /// given enough time. Pure.
@@ -58,4 +58,4 @@ class Teardown {
   bool may_be_slow_ = false;
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 #include "teson/base/file_exists.h"
 #include "teson/base/random.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 // Thousands of launchers may wait.
@@ -76,4 +76,4 @@ bool WaitingRoom::claim() {
   return now() >= may_claim_at_ && std::filesystem::create_directory(next(), code);
 }
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -8,7 +8,7 @@
 
 #include "teson/base/clock.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 
 /// Lets the launchers of a job choose another controller if node 0 never comes. Each launcher that
 /// waits keeps renaming a file in a shared folder, as the holder of a Lease does. A launcher that
@@ -53,4 +53,4 @@ class WaitingRoom {
   Instant may_claim_at_{};
 };
 
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -9,7 +9,7 @@
 #include "teson/base/test_clock.h"
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster::torchrun {
+namespace teson::torchrun {
 namespace {
 
 struct WaitingRoomTest : testing::Test {
@@ -64,4 +64,4 @@ TEST_F(WaitingRoomTest, no_launcher_begins_while_node_0_does) {
 }
 
 }  // namespace
-}  // namespace teson::cluster::torchrun
+}  // namespace teson::torchrun

@@ -14,21 +14,21 @@ namespace teson::simulation {
 
 using namespace std::chrono_literals;
 
-bool Controllers::begin_session(std::optional<cluster::Lease>& lease) {
+bool Controllers::begin_session(std::optional<controller::Lease>& lease) {
   const job::RunPaths paths{job_.config_.run.dir};
   if (!claimed_lease_) {
     unlock({paths.dir, paths.lock(), paths.checkpoints(), paths.checkpoints() / ".lock"});
     return false;
   }
   lease.emplace(*std::exchange(claimed_lease_, {}));
-  if (const auto fenced = cluster::fence_predecessor(job_.config_); !fenced)
+  if (const auto fenced = controller::fence_predecessor(job_.config_); !fenced)
     job_.fault(fenced.error().message);
   return true;
 }
 
-void Controllers::guard(std::optional<cluster::Lease>& lease, cluster::EventQueue& queue) const {
+void Controllers::guard(std::optional<controller::Lease>& lease, hosts::EventQueue& queue) const {
   if (!are_struck_) return;
-  if (!lease) lease.emplace(cluster::Lease::create({job_.config_.run.dir}, "").value());
+  if (!lease) lease.emplace(controller::Lease::create({job_.config_.run.dir}, "").value());
   queue.set_guard([&lease] { lease->confirm(); });
 }
 
@@ -80,10 +80,10 @@ void Controllers::lose_controller() {
   job_.cluster_->wake_kernel();
   job_.tell_controller_ = {};
 
-  std::vector watches(2, cluster::LeaseWatch(paths));
-  for (const Instant end = now() + cluster::LeaseWatch::expiry; now() < end; sleep_for(1s))
-    std::ranges::for_each(watches, &cluster::LeaseWatch::look);
-  for (cluster::LeaseWatch& watch : watches) {
+  std::vector watches(2, controller::LeaseWatch(paths));
+  for (const Instant end = now() + controller::LeaseWatch::expiry; now() < end; sleep_for(1s))
+    std::ranges::for_each(watches, &controller::LeaseWatch::look);
+  for (controller::LeaseWatch& watch : watches) {
     const auto claimed = watch.claim();
     if (claimed && std::exchange(claimed_lease_, claimed))
       job_.fault("two agents have won the lease");

@@ -23,9 +23,9 @@ class Controllers {
   /// Where agents join the newest.
   std::string address() const { return "tcp:host0:" + std::to_string(port_); }
   /// For a controller, before it opens the run's folder. Returns whether it has taken over.
-  bool begin_session(std::optional<cluster::Lease>& lease);
+  bool begin_session(std::optional<controller::Lease>& lease);
   /// And after that.
-  void guard(std::optional<cluster::Lease>& lease, cluster::EventQueue& queue) const;
+  void guard(std::optional<controller::Lease>& lease, hosts::EventQueue& queue) const;
 
  private:
   void stop_during_recovery();

@@ -80,7 +80,7 @@ JobScenario::JobScenario(sim::Scheduler& scheduler, std::uint64_t seed,
 
 void JobScenario::run() {
   const std::string workers = config_.model.python;
-  const std::string lighthouse = cluster::program_folder() / "teson";
+  const std::string lighthouse = hosts::program_folder() / "teson";
   cluster_.emplace(scheduler_, sim::ClusterOptions{},
                    sim::Cluster::Programs{{"controller", [this] { run_controller(); }},
                                           {"agent", [this] { run_agent(); }},
@@ -140,30 +140,30 @@ job::RunEnd JobScenario::run_session() {
   const auto failed = [](const Error& error) { return job::RunEnd{.reason = error.message}; };
   if (sessions_ > 1 && random_.below(2) == 0) choose_mesh(random_, config_, hosts_);
   const job::Config config = config_;
-  std::optional<cluster::Lease> lease;
+  std::optional<controller::Lease> lease;
   const bool is_takeover = controllers_.begin_session(lease);
   auto folder =
       job::RunFolder::open(config.run.dir, config, {.secret = secret, .socket_base = folder_});
   if (!folder) return failed(folder.error());
   const job::FaultPlan none;
-  auto journal = cluster::RunJournal::open(folder->paths(), config, none);
+  auto journal = controller::RunJournal::open(folder->paths(), config, none);
   if (!journal) return failed(journal.error());
-  if (const auto checked = cluster::check_checkpoints(config, **journal, {}); !checked)
+  if (const auto checked = controller::check_checkpoints(config, **journal, {}); !checked)
     return failed(checked.error());
   (*journal)->started(folder->existed() ? "resumed" : "new");
-  const cluster::HostsWanted hosts{
+  const hosts::HostsWanted hosts{
       .count = hosts_, .listen = controllers_.address(), .is_takeover = is_takeover};
-  cluster::EventQueue queue;
+  hosts::EventQueue queue;
   controllers_.guard(lease, queue);
   job::RunEnd end;
   {
-    cluster::Controller controller(
+    controller::Controller controller(
         config, *folder, none, hosts, **journal, queue,
-        {.open_supervisor = cluster::torchrun::open_supervisor, .launcher = cluster_->launcher()});
+        {.open_supervisor = torchrun::open_supervisor, .launcher = cluster_->launcher()});
     tell_controller_ = [&](int signal) {
       queue.post([&controller, signal] { controller.on_signal(signal); });
     };
-    resize_run_ = [&](const cluster::SizeRequest& request) {
+    resize_run_ = [&](const controller::SizeRequest& request) {
       queue.post([this, &controller, request] {
         const auto size = controller.resize(request);
         tell(fmt::format("{}: {}", to_json(request), size ? "accepted" : size.error().message));
@@ -244,10 +244,10 @@ void JobScenario::run_agent() {
        .secret = secret,
        .serve =
            [look, &leaves](actor::Proc& proc) {
-             proc.serve<cluster::HostFiles>(
-                 [](const actor::ProcContext&) { return std::make_unique<cluster::OwnFiles>(); });
-             proc.serve<cluster::MachineHealth>([&proc, &leaves, look](const actor::ProcContext&) {
-               return std::make_unique<cluster::OwnHealth>(proc, leaves, look);
+             proc.serve<hosts::HostFiles>(
+                 [](const actor::ProcContext&) { return std::make_unique<hosts::OwnFiles>(); });
+             proc.serve<hosts::MachineHealth>([&proc, &leaves, look](const actor::ProcContext&) {
+               return std::make_unique<hosts::OwnHealth>(proc, leaves, look);
              });
            },
        .launcher = cluster_->launcher()});

@@ -123,7 +123,7 @@ class JobScenario {
 
   int controller_ = 0;  ///< the last one's process
   std::function<void(int signal)> tell_controller_;
-  std::function<void(const cluster::SizeRequest&)> resize_run_;
+  std::function<void(const controller::SizeRequest&)> resize_run_;
   std::vector<std::string> drained_;
   int resizes_ = 0;
   bool controller_stands_still_ = false;

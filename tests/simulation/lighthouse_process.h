@@ -29,7 +29,7 @@ inline void run_lighthouse(const sim::Process& self,
   quorum::LighthouseOptions options;
   options.address = *net::Address::parse(argument(self, "--job-bind"));
   options.job = argument(self, "--job");
-  options.secret = take_variable(cluster::secret_variable).value();
+  options.secret = take_variable(hosts::secret_variable).value();
   options.heartbeat = std::chrono::milliseconds(std::stoi(argument(self, "--heartbeat-ms")));
   options.replicas_expected = std::stoi(argument(self, "--replicas"));
   options.replicas_min = std::stoi(argument(self, "--min-replicas"));

@@ -68,7 +68,7 @@ void JobScenario::wait_for_verdict() {
     }
   }
   const std::int64_t needed = *std::prev(saved.upper_bound(clean_step));
-  if (needed > 0 && !cluster::has_checkpoint(config_, needed))
+  if (needed > 0 && !controller::has_checkpoint(config_, needed))
     fault(fmt::format("the checkpoint of step {}, which the rollback needs, is gone", needed));
 }
 

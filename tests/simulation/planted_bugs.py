@@ -173,7 +173,7 @@ TORCHRUN_BUGS = {
 
 CONTROLLER_BUGS = {
     "fence: a controller that has lost its lease goes on": [
-        ("teson/controller/takeover/lease.cpp", "    exit_at_once(ExitStatus::failed);\n", "")],
+        ("teson/controller/takeover/lease.cpp", "    exit_at_once(hosts::ExitStatus::failed);\n", "")],
     "fence: a frozen worker's checkpoint is left for it to publish": [
         ("teson/controller/takeover/succession.cpp", "fs::rename(path, checkpoint::removing_name(path), code);", "{}")],
 }

@@ -19,7 +19,7 @@ constexpr Duration resize_interval = std::chrono::milliseconds(400);
 }  // namespace
 
 void JobScenario::resize_at_random() {
-  using enum cluster::SizeRequest::What;
+  using enum controller::SizeRequest::What;
   const Instant limit = now() + std::chrono::minutes(1);
   for (std::uint64_t left = 1 + size_random_.below(resizes_max); left > 0 && !end_;) {
     sleep_for(sim::draw(size_random_, resize_interval));
@@ -28,7 +28,7 @@ void JobScenario::resize_at_random() {
     if (!resize_run_ || std::ranges::find(living, controller_) == living.end()) continue;
     --left;
     ++resizes_;
-    cluster::SizeRequest request{.what = scale};
+    controller::SizeRequest request{.what = scale};
     // One more than there are waves is refused.
     const int waves = config_.batch.lanes / config_.cluster.shards;
     request.replicas = 1 + static_cast<int>(size_random_.below(std::min(waves, 4) + 1));
@@ -49,7 +49,7 @@ void JobScenario::undrain_if_needed() {
       std::ranges::find(living, controller_) == living.end())
     return;
   for (const std::string& host : std::exchange(drained_, {}))
-    resize_run_({.what = cluster::SizeRequest::What::undrain, .host = host});
+    resize_run_({.what = controller::SizeRequest::What::undrain, .host = host});
 }
 
 // By themselves, scaling and draining are no failures, and lose no work.

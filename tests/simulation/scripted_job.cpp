@@ -83,7 +83,7 @@ bool ScriptedJob::fix_bug(const job::Config& config, const std::string& reason) 
     if (call.kind == ScriptCall::Kind::step) ++steps;
     if (call.kind == ScriptCall::Kind::boundary) last_good = steps;
   }
-  const std::int64_t saved = cluster::newest_checkpoint_step(config);
+  const std::int64_t saved = controller::newest_checkpoint_step(config);
   TESON_CHECK(saved == last_good, "the last good step is not saved", saved, last_good);
   return true;
 }

@@ -62,7 +62,7 @@ sim::testing::Outcome simulate(std::uint64_t seed, bool verbose, bool is_large, 
 }  // namespace
 
 int main(int argc, char** argv) {
-  cluster::raise_limits();
+  hosts::raise_limits();
   const auto replicas = static_cast<int>(actor::testing::number(argc, argv, "--replicas", 0));
   const auto nodes = static_cast<int>(actor::testing::number(argc, argv, "--restart-of", 0));
   auto workload = simulation::Workload::trainer;

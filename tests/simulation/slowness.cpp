@@ -26,7 +26,7 @@ void Slowness::delay(std::uint64_t steps, std::uint64_t lane) const {
 }
 
 bool Slowness::may_end_run(std::size_t hangs) const {
-  return hangs + (step ? 1 : 0) >= cluster::GroupRestarts::hangs_max;
+  return hangs + (step ? 1 : 0) >= controller::GroupRestarts::hangs_max;
 }
 
 // Each is twice as long as the one before.

@@ -26,8 +26,8 @@ namespace teson::simulation {
 namespace {
 
 using namespace std::chrono_literals;
-using cluster::torchrun::NodeLink;
-using cluster::torchrun::NodeObserver;
+using torchrun::NodeLink;
+using torchrun::NodeObserver;
 
 constexpr auto rendezvous_address = "tcp:host0:7000";
 constexpr std::int64_t steps_per_save = 5;
@@ -337,7 +337,7 @@ TorchrunJob::Attempt TorchrunJob::draw_attempt(int world_size) {
 }
 
 void TorchrunJob::run() {
-  const std::string keeper = cluster::program_folder() / "teson";
+  const std::string keeper = hosts::program_folder() / "teson";
   sim::ClusterOptions options;
   if (is_timed_) options.network = {.delay_max = 50ms, .slow_share = 0};
   cluster_.emplace(scheduler_, options,
@@ -418,16 +418,15 @@ void TorchrunJob::run_controller() {
                            {.secret = rendezvous_secret(), .socket_base = paths_.dir.parent_path()})
           .value();
   const job::FaultPlan none;
-  const auto journal = cluster::RunJournal::open(paths_, config, none).value();
+  const auto journal = controller::RunJournal::open(paths_, config, none).value();
   journal->started("new");
-  const cluster::HostsWanted hosts{
+  const hosts::HostsWanted hosts{
       .count = nodes_, .count_min = nodes_min_, .listen = rendezvous_address};
-  cluster::EventQueue queue;
-  const job::RunEnd end =
-      cluster::Controller(
-          config, folder, none, hosts, *journal, queue,
-          {.open_supervisor = cluster::torchrun::open_supervisor, .launcher = cluster_->launcher()})
-          .run();
+  hosts::EventQueue queue;
+  const job::RunEnd end = controller::Controller(config, folder, none, hosts, *journal, queue,
+                                                 {.open_supervisor = torchrun::open_supervisor,
+                                                  .launcher = cluster_->launcher()})
+                              .run();
   if (const auto written = journal->finish(end, summary_); !written)
     faults_.push_back(written.error().message);
   end_ = end;
@@ -436,11 +435,11 @@ void TorchrunJob::run_controller() {
 void TorchrunJob::run_agent() {
   const std::atomic<bool> leaves = false;
   const auto serve = [&leaves](actor::Proc& proc) {
-    proc.serve<cluster::HostFiles>(
-        [](const actor::ProcContext&) { return std::make_unique<cluster::OwnFiles>(); });
-    proc.serve<cluster::MachineHealth>([&](const actor::ProcContext&) {
-      return std::make_unique<cluster::OwnHealth>(
-          proc, leaves, [] { return std::vector<reliability::Finding>(); });
+    proc.serve<hosts::HostFiles>(
+        [](const actor::ProcContext&) { return std::make_unique<hosts::OwnFiles>(); });
+    proc.serve<hosts::MachineHealth>([&](const actor::ProcContext&) {
+      return std::make_unique<hosts::OwnHealth>(proc, leaves,
+                                                [] { return std::vector<reliability::Finding>(); });
     });
   };
   const auto server = actor::HostServer::start({.address = *net::Address::parse(rendezvous_address),

@@ -1,6 +1,6 @@
 """Runs a job eagerly in this process: `teson.train(…, debug=True)` and `teson train --debug`.
 
-cluster::prepare_debugging makes a temporary run folder, and python/debug.cpp takes the steps.
+controller::prepare_debugging makes a temporary run folder, and python/debug.cpp takes the steps.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from teson.program import config_value
 from teson.training.naming import name_of
 
 _DEFAULT_LANES = 4  # job::BatchSection
-_PROFILE_STEPS_MAX = 100  # cluster::parse_step_range
+_PROFILE_STEPS_MAX = 100  # controller::parse_step_range
 
 
 def split_first_argument(

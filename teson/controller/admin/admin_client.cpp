@@ -14,7 +14,7 @@
 #include "teson/net/address.h"
 #include "teson/net/socket.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr Duration connect_wait = std::chrono::seconds(2);
@@ -114,4 +114,4 @@ Result<bool> is_running(const std::string& run) {
   return socket.error().kind != ErrorKind::disconnected;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

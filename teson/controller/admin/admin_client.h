@@ -7,7 +7,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The folder of a Python actor program has this file where a training run has config.toml.
 inline constexpr const char* script_file_name = ".teson-script";
@@ -29,4 +29,4 @@ Result<std::string> ask_admin(const std::string& run, std::string_view line, Dur
 /// Whether the run of a folder goes on. `invalid`: there is no run there.
 Result<bool> is_running(const std::string& run);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 
 #include "teson/base/json.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::array size_request_names = {"size", "scale", "drain", "undrain"};
@@ -68,4 +68,4 @@ Result<JobSize> parse_size_response(std::string_view line) {
   return size;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct SizeRequest {
   enum class What : std::uint8_t { size, scale, drain, undrain };
@@ -41,4 +41,4 @@ std::string to_json(const SizeRequest& request);
 Result<std::string> size_response(const Result<JobSize>& size);
 Result<JobSize> parse_size_response(std::string_view line);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -6,7 +6,7 @@
 #include "teson/controller/admin/size_request.h"
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  using namespace teson::cluster;
+  using namespace teson::controller;
   const std::string_view line(reinterpret_cast<const char*>(data), size);
   (void)parse_size_response(line);
   const auto request = parse_size_request(line);

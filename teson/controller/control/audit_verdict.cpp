@@ -7,7 +7,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 /// The replicas that computed one result twice.
@@ -81,4 +81,4 @@ AuditVerdict judge_audit(std::span<const AuditEvidence> evidence,
   return verdict;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

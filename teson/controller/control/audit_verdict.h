@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What a replica computed in a failed audit, and where.
 struct AuditEvidence {
@@ -34,4 +34,4 @@ struct AuditVerdict {
 AuditVerdict judge_audit(std::span<const AuditEvidence> evidence,
                          const std::set<std::string>& suspects);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

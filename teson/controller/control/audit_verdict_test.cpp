@@ -2,7 +2,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using VerdictKind = AuditVerdict::Kind;
@@ -63,4 +63,4 @@ TEST(AuditVerdict, a_nondeterministic_model_blames_no_host) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -15,7 +15,7 @@
 #include "teson/job/records.h"
 #include "teson/job/serves_calls.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // Holds the clean step until later checkpoints are set aside, so that a controller that dies
@@ -225,7 +225,7 @@ void Audits::blame_hosts(const AuditVerdict& verdict) {
 
 void Audits::look_for_spare() {
   if (!spare_deadline_) return;
-  const HostCensus census = run_.acts_on_health() ? cordon_.census() : HostCensus();
+  const hosts::HostCensus census = run_.acts_on_health() ? cordon_.census() : hosts::HostCensus();
   if (census.healthy == 0 && census.may_grow && now() < *spare_deadline_) return;
   spare_deadline_.reset();
   if (census.healthy == 0) fail_for_too_many();
@@ -299,4 +299,4 @@ Result<void> Audits::finish_rollback() {
   return sync_folder(run_.paths.dir);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/controller/control/cordon.h"
 #include "teson/controller/control/stops.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What follows silent data corruption: a verdict on the hosts, and a rollback. Audits that keep
 /// failing may be the job's own fault, so they end the run. But those that repeat a tie say nothing
@@ -90,4 +90,4 @@ class Audits {
   std::optional<Instant> spare_deadline_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

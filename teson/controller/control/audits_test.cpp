@@ -3,7 +3,7 @@
 #include "teson/controller/control/parts_fixture.h"
 #include "teson/controller/storage/resume.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -179,4 +179,4 @@ TEST(AuditsTest, spares_do_not_keep_a_nondeterministic_job_going) {
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/base/lines.h"
 #include "teson/base/parse_number.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::int64_t remembered_seconds = std::int64_t{24} * 3600;
@@ -100,4 +100,4 @@ Result<void> BadHosts::save() {
   return storage_->call(write, bad_hosts_patience).value_or(Result<void>());
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

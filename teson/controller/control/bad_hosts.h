@@ -12,7 +12,7 @@
 #include "teson/base/storage_thread.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The hosts on which a run has failed. They are kept for a day in its folder, so that later
 /// sessions avoid them and SLURM can exclude them (docs/formats/run_folder.md). One thread.
@@ -56,4 +56,4 @@ class BadHosts {
 /// Reads lines of HOST, SECONDS, STEP and REASON, separated by tabs.
 std::map<std::string, BadHosts::Entry> parse_bad_hosts(std::string_view text);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

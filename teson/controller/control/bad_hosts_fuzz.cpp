@@ -7,7 +7,7 @@
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const std::string_view text(reinterpret_cast<const char*>(data), size);
-  for (const auto& [host, entry] : teson::cluster::parse_bad_hosts(text)) {
+  for (const auto& [host, entry] : teson::controller::parse_bad_hosts(text)) {
     if (host.empty() || host.find_first_of("\t\n") != std::string::npos) std::abort();
   }
   return 0;

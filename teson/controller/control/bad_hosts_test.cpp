@@ -7,7 +7,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using testing::ElementsAre;
@@ -44,4 +44,4 @@ TEST(BadHosts, a_line_that_is_deleted_during_a_session_stays_deleted) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

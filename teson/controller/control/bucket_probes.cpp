@@ -2,7 +2,7 @@
 
 #include "teson/base/url.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void BucketProbes::on_listening(const job::ListeningReport& report) {
   const std::string& url = parts_.context.config.checkpoint.dir;
@@ -27,4 +27,4 @@ void BucketProbes::tick() {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -3,7 +3,7 @@
 #include "teson/controller/control/mesh_workers.h"
 #include "teson/controller/control/parts.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Has the first worker on each host try the run's bucket, since a host has its own credentials,
 /// variables and routes. Nothing waits for that. A failure ends a session that has not trained yet,
@@ -21,4 +21,4 @@ class BucketProbes {
   std::map<std::string, actor::CallOne<void>> calls_;  ///< by host, also the finished ones
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

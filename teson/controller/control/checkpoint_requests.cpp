@@ -1,6 +1,6 @@
 #include "teson/controller/control/checkpoint_requests.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void CheckpointRequests::ended(const job::CheckpointReport& report) {
   // The end of the write that was in the way will be reported too.
@@ -17,4 +17,4 @@ void CheckpointRequests::ended(const job::CheckpointReport& report) {
   });
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

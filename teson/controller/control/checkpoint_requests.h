@@ -7,7 +7,7 @@
 #include "teson/controller/control/size_endpoint.h"
 #include "teson/job/reports.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The requests of `teson save`, each of which waits for the checkpoint of a later step than the
 /// run had when it came. Pure.
@@ -29,4 +29,4 @@ class CheckpointRequests {
   std::vector<Request> waiting_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

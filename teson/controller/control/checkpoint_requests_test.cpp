@@ -2,7 +2,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(CheckpointRequestsTest, a_request_waits_for_the_end_of_a_later_checkpoint) {
@@ -23,4 +23,4 @@ TEST(CheckpointRequestsTest, a_request_waits_for_the_end_of_a_later_checkpoint) 
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

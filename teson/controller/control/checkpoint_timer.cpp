@@ -6,7 +6,7 @@
 #include "teson/job/duration.h"
 #include "teson/job/python_batches.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr double validation_interval_per_cost = 60;
@@ -119,4 +119,4 @@ double CheckpointTimer::validation_interval_seconds() const {
          (write_seconds_.value_or(0) + validation_steps_ * step_seconds_);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

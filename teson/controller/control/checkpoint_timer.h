@@ -9,7 +9,7 @@
 #include "teson/job/config.h"
 #include "teson/job/reports.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// How long a checkpoint is taken to need until one has been timed.
 double presumed_checkpoint_seconds(std::int64_t parameters, int shards);
@@ -69,4 +69,4 @@ class CheckpointTimer {
   bool has_unsaved_calls_ = false;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -3,7 +3,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 Instant second(int number) {
@@ -137,4 +137,4 @@ TEST(CheckpointTimer, a_replicated_actor_saves_new_calls_once_and_then_rests) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -6,7 +6,7 @@
 #include "teson/actor/system.h"
 #include "teson/plan/bucket_choice.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Returns the sizes for all workers of a session, and tells the user. The controller calls it
 /// once, when the hosts have joined, since buckets decide which rank owns which parameters. It may
@@ -19,4 +19,4 @@ namespace teson::cluster {
 /// - ZeRO-1 on CPUs or with an eager pass, where no collective overlaps the pass.
 using ChooseBuckets = std::function<plan::BucketSizes(const std::optional<actor::HostMesh>& hosts)>;
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

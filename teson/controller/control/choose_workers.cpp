@@ -14,7 +14,7 @@
 #include "teson/plan/gpu_memory.h"
 #include "teson/plan/memory.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // Every worker needs a lane, so more of them would make the default batch large.
@@ -138,4 +138,4 @@ std::string idle_cores_warning(const job::Config& config, int replicas,
                      fmt::join(remedies, ", or "));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/job/config.h"
 #include "teson/plan/model.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct Hardware {
   int cores = 1;
@@ -41,4 +41,4 @@ struct HostLoad {
 std::string idle_cores_warning(const job::Config& config, int replicas,
                                std::span<const HostLoad> hosts);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

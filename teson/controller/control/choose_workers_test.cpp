@@ -6,7 +6,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 job::Config job_of(const std::string& preset, std::vector<std::string> keys = {}) {
@@ -68,4 +68,4 @@ TEST(IdleCores, are_reported_with_the_remedies_that_would_help) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -14,7 +14,7 @@
 #include "teson/hosts/launchers/launchers.h"
 #include "teson/job/python_batches.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -146,8 +146,8 @@ class Controller::Observer final : public job::RunObserver {
 };
 
 Controller::Controller(const job::Config& config, job::RunFolder& folder,
-                       const job::FaultPlan& faults, const HostsWanted& hosts, RunJournal& journal,
-                       EventQueue& queue, ControllerOptions options)
+                       const job::FaultPlan& faults, const hosts::HostsWanted& hosts,
+                       RunJournal& journal, hosts::EventQueue& queue, ControllerOptions options)
     : folder_(folder),
       queue_(queue),
       options_(std::move(options)),
@@ -250,8 +250,8 @@ Result<void> Controller::start_workers() {
     auto joined = workers_.hosts()->joined(parts_.resizer.first_nodes());
     // No node joins a SLURM job later. Elsewhere, a lost one may be restarted.
     if (!joined && run_.hosts.is_takeover &&
-        (own_launcher().nodes() > 0 || now() > run_.began + 10min)) {
-      const HostCensus census = parts_.cordon.census();
+        (hosts::own_launcher().nodes() > 0 || now() > run_.began + 10min)) {
+      const hosts::HostCensus census = parts_.cordon.census();
       if (!census.may_grow && census.admitted < parts_.resizer.first_nodes())
         return fail(ErrorKind::failed,
                     "the controller's node was lost, and no spare takes its place. Start the job "
@@ -261,7 +261,7 @@ Result<void> Controller::start_workers() {
     if (!joined && !run_.hosts.are_borrowed && hosts_notice_.failed("", now())) {
       const char* remedy = supervisor_ ? "--nnodes MIN:MAX" : "--min-nodes";
       if (supervisor_ && supervisor_->has_replica_groups()) remedy = "a smaller --replicas";
-      const HostsWanted& wanted = run_.hosts;
+      const hosts::HostsWanted& wanted = run_.hosts;
       const bool is_node_0 =
           wanted.has_local_agent && !wanted.is_takeover && !wanted.replaces_first_node;
       const char* const hint = is_node_0 ? ". This launcher is node 0; if another one prints this "
@@ -633,4 +633,4 @@ void Controller::on_respawned(int replica, const Result<void>& result) {
     on_worker_exit(exit);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -20,11 +20,11 @@
 #include "teson/controller/storage/run_mirror.h"
 #include "teson/controller/telemetry/profile_collector.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct ControllerOptions {
-  Scheduler* scheduler = nullptr;    ///< null outside SLURM and Kubernetes
-  OpenSupervisor open_supervisor{};  ///< a job of `teson torchrun` needs it
+  hosts::Scheduler* scheduler = nullptr;  ///< null outside SLURM and Kubernetes
+  OpenSupervisor open_supervisor{};       ///< a job of `teson torchrun` needs it
   /// What starts processes on this machine; none: the operating system.
   std::shared_ptr<actor::detail::Launcher> launcher{};
   /// The run ends at the first step boundary after this instant, with a checkpoint.
@@ -42,7 +42,7 @@ class Controller {
  public:
   /// All outlive it, and so does the scheduler.
   Controller(const job::Config& config, job::RunFolder& folder, const job::FaultPlan& faults,
-             const HostsWanted& hosts, RunJournal& journal, EventQueue& queue,
+             const hosts::HostsWanted& hosts, RunJournal& journal, hosts::EventQueue& queue,
              ControllerOptions options);
   /// Workers end first: the lighthouse must not take their end for a failure.
   ~Controller() { workers_.close(); }
@@ -91,7 +91,7 @@ class Controller {
   void on_respawned(int replica, const Result<void>& result);
 
   job::RunFolder& folder_;
-  EventQueue& queue_;
+  hosts::EventQueue& queue_;
   ControllerOptions options_;
   console::RetryNotice hosts_notice_;
   std::set<std::string> damaged_;   ///< checkpoints that were told of; many ranks may report one
@@ -119,4 +119,4 @@ class Controller {
                              parts_.stops, std::bind_front(&Parts::on_quorum_event, &parts_)};
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

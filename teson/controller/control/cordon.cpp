@@ -6,7 +6,7 @@
 #include "teson/controller/control/node_shortage.h"
 #include "teson/reliability/infiniband_ports.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void Cordon::add(const std::string& host, Reason reason) {
   hosts_[reason].insert(host);
@@ -37,7 +37,7 @@ void Cordon::on_drain_changed(const std::string& host) {
   run_.journal.drained(host, drained().contains(host));
 }
 
-HostCensus Cordon::census(const std::set<std::string>& besides) {
+hosts::HostCensus Cordon::census(const std::set<std::string>& besides) {
   return run_.workers.census([&](const std::string& host) {
     return besides.contains(host) || has(host, Reason::unhealthy) || drained().contains(host);
   });
@@ -52,7 +52,8 @@ std::string Cordon::unhealthy_host_of(int replica) {
 }
 
 void Cordon::on_unhealthy(const std::string& host, const std::string& evidence, bool is_order) {
-  if (run_.is_ending || run_.hosts.count == 0 || run_.hosts.health == HealthMode::ignore) return;
+  if (run_.is_ending || run_.hosts.count == 0 || run_.hosts.health == hosts::HealthMode::ignore)
+    return;
   run_.journal.evidence(host, std::nullopt, evidence);
   if (is_order) hosts_[Reason::ordered_out].insert(host);
   add(host, Reason::unhealthy);
@@ -95,7 +96,7 @@ void Cordon::remember(const std::string& host, const std::string& why) {
 
 void Cordon::hand_in() {
   if (to_hand_in_.empty()) return;
-  const HostCensus all = census();
+  const hosts::HostCensus all = census();
   if (all.healthy == 0 || all.healthy < std::ssize(all.bad)) return;
   handed_in_.reload();
   const int limit = suspects_max(run_.hosts.count);
@@ -114,7 +115,7 @@ void Cordon::hand_in() {
 
 // What else makes a machine seem sick is found again when it joins.
 void Cordon::recall() {
-  if (run_.hosts.health == HealthMode::ignore) return;
+  if (run_.hosts.health == hosts::HealthMode::ignore) return;
   for (const auto& [host, entry] : bad_hosts_.entries()) {
     run_.journal.warning(job::Topic::cost, "machine '{}' is used after all others: {}", host,
                          entry.reason);
@@ -123,7 +124,7 @@ void Cordon::recall() {
   }
 }
 
-int Cordon::count_only_recalled(const HostCensus& census) const {
+int Cordon::count_only_recalled(const hosts::HostCensus& census) const {
   return static_cast<int>(std::ranges::count_if(census.bad, [this](const std::string& host) {
     return only_recalled_.contains(host) && !drained().contains(host);
   }));
@@ -136,4 +137,4 @@ void Cordon::settle(bool users_mistake) {
   run_.scheduler->exclude(bad_hosts_.names());
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/controller/control/run_context.h"
 #include "teson/controller/control/scaling.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The hosts that new workers are kept away from, and why. Workers that run there are left alone.
 class Cordon {
@@ -37,7 +37,7 @@ class Cordon {
   bool has(const std::string& host, Reason reason) { return hosts_[reason].contains(host); }
   const std::set<std::string>& hosts(Reason reason) { return hosts_[reason]; }
   /// Drained hosts count as unhealthy, and so do `besides`.
-  HostCensus census(const std::set<std::string>& besides = {});
+  hosts::HostCensus census(const std::set<std::string>& besides = {});
   /// The first unhealthy host of the replica's workers, or "".
   std::string unhealthy_host_of(int replica);
 
@@ -56,7 +56,7 @@ class Cordon {
   /// Adds the hosts that earlier sessions remembered.
   void recall();
   /// How many of the bad hosts have given this session no reason to doubt them.
-  int count_only_recalled(const HostCensus& census) const;
+  int count_only_recalled(const hosts::HostCensus& census) const;
   /// At the end: clears the hosts that were blamed for a user's mistake, and excludes the others.
   void settle(bool users_mistake);
   BadHosts& remembered() { return bad_hosts_; }
@@ -76,4 +76,4 @@ class Cordon {
   std::map<std::string, std::set<std::string>> hosts_by_symptom_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(CordonTest, undoing_a_drain_does_not_free_a_host_that_miscomputes) {
@@ -18,13 +18,14 @@ TEST(CordonTest, undoing_a_drain_does_not_free_a_host_that_miscomputes) {
 }
 
 TEST(CordonTest, the_health_mode_decides_what_follows_from_evidence) {
-  for (const auto mode : {HealthMode::ignore, HealthMode::observe, HealthMode::act}) {
+  for (const auto mode :
+       {hosts::HealthMode::ignore, hosts::HealthMode::observe, hosts::HealthMode::act}) {
     TestParts parts({.health = mode});
     parts.cordon.on_unhealthy("a", "its disk fails");
     parts.cordon.remember("a", "its disk fails");
-    EXPECT_EQ(parts.cordon.unhealthy_host_of(0), mode == HealthMode::ignore ? "" : "a");
-    EXPECT_EQ(parts.workers.avoided.contains("a"), mode == HealthMode::act);
-    EXPECT_EQ(BadHosts(parts.paths).names().contains("a"), mode == HealthMode::act);
+    EXPECT_EQ(parts.cordon.unhealthy_host_of(0), mode == hosts::HealthMode::ignore ? "" : "a");
+    EXPECT_EQ(parts.workers.avoided.contains("a"), mode == hosts::HealthMode::act);
+    EXPECT_EQ(BadHosts(parts.paths).names().contains("a"), mode == hosts::HealthMode::act);
     EXPECT_TRUE(parts.workers.cordoned.empty());
   }
 }
@@ -69,4 +70,4 @@ TEST(CordonTest, neither_new_sessions_nor_acquittals_lift_the_limit_on_hosts_han
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

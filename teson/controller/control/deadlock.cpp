@@ -9,7 +9,7 @@
 #include "teson/base/lines.h"
 #include "teson/job/diagnostics.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // A part of a file's path, and a function's name unless any will do.
@@ -67,4 +67,4 @@ bool is_deadlock(const std::map<int, std::string>& stacks) {
   return std::ranges::all_of(texts, is_blocked) && std::ranges::any_of(texts, is_in_pass);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/base/file.h"
 #include "teson/job/diagnostics.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(Deadlock, follows_the_table_of_stacks) {
@@ -43,4 +43,4 @@ TEST(Deadlock, follows_the_table_of_stacks) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

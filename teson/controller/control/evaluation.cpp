@@ -14,7 +14,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/hosts/worker_program.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // One that takes longer hangs.
@@ -84,9 +84,10 @@ Result<void> Evaluation::start() {
   }
   const bool has_ended = measured_.tries > 0 || (procs_ && procs_->exit_of(0));
   if (procs_) return has_ended ? procs_->replace(0) : Result<void>();
-  TESON_TRY(WorkerProgram worker, run_.hosts.container ? contained_worker_program(run_.config)
-                                                       : worker_program(run_.config));
-  worker.environment.merge(named_variables(run_.hosts.variables));
+  TESON_TRY(hosts::WorkerProgram worker, run_.hosts.container
+                                             ? hosts::contained_worker_program(run_.config)
+                                             : hosts::worker_program(run_.config));
+  worker.environment.merge(hosts::named_variables(run_.hosts.variables));
   actor::ProcOptions options;
   options.name = "evaluation";
   options.heartbeat = run_.timeouts().ping();
@@ -132,4 +133,4 @@ void Evaluation::take(Result<std::vector<double>> loss) {
       measured_.step, loss.error().message);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -16,7 +16,7 @@
 #include "teson/controller/control/run_context.h"
 #include "teson/job/control.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Measures the validation loss of a run's checkpoints, in a process of its own.
 /// No step waits for it, and none is touched by its end: then it is started again. While it
@@ -64,4 +64,4 @@ class Evaluation {
   std::optional<actor::CallOne<std::vector<double>>> call_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <cmath>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr double node_mtbf_seconds = 2000 * 3600;  // 0.05 % fail in an hour
@@ -44,4 +44,4 @@ double FailureRate::best_interval_seconds(double stall_seconds, double write_sec
                    std::sqrt(2 * stall_seconds * mtbf_seconds(at))});
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include "teson/base/clock.h"
 #include "teson/job/records.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// How often a run falls back to a checkpoint, and so how often it should save. It reads no clock.
 class FailureRate {
@@ -31,4 +31,4 @@ class FailureRate {
   Instant began_{};  ///< as if the earlier sessions had come just before this one
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

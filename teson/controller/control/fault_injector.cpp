@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <csignal>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 FaultInjector::FaultInjector(const RunContext& run, Groups& groups, const job::FaultPlan& plan)
     : run_(run), groups_(groups), plan_(plan), done_(plan.random.size()) {
@@ -55,4 +55,4 @@ void FaultInjector::inject_due() {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

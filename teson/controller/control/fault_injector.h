@@ -7,7 +7,7 @@
 #include "teson/controller/control/groups.h"
 #include "teson/job/inject.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Injects the random faults of --inject, and knows which ends an injected fault has caused.
 class FaultInjector {
@@ -27,4 +27,4 @@ class FaultInjector {
   std::vector<std::int64_t> done_;  ///< how many of each of plan_.random
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -23,4 +23,4 @@ TEST(FaultInjectorTest, a_fault_that_cannot_be_injected_does_not_keep_the_contro
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

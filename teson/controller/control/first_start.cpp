@@ -7,7 +7,7 @@
 
 #include "teson/controller/control/node_shortage.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void FirstStart::failed(int replica, const std::string& host, const std::string& reason) {
   failed_.insert(replica);
@@ -33,4 +33,4 @@ std::map<std::string, std::string> FirstStart::take_abandoned() {
   return std::exchange(abandoned_, {});
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

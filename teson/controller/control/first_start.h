@@ -8,7 +8,7 @@
 
 #include "teson/base/clock.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The failed starts of a job that has not started anywhere yet. Either the job or its hosts may be
 /// at fault, so the job is only blamed once it has also failed on the spares. Pure.
@@ -46,4 +46,4 @@ class FirstStart {
   std::map<std::string, std::string> abandoned_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using Verdict = FirstStart::Verdict;
@@ -65,4 +65,4 @@ TEST(FirstStart, a_spare_that_may_be_joining_is_awaited_for_ten_seconds) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

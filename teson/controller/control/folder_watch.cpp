@@ -5,7 +5,7 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr Duration folder_stall_min = std::chrono::seconds(2);
@@ -32,4 +32,4 @@ bool FolderWatch::tick() {
   return stall >= folder_stall_min;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

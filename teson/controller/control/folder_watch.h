@@ -7,7 +7,7 @@
 #include "teson/controller/telemetry/run_journal.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Notices that the run folder has moved, or that its storage does not answer, and reports a long
 /// stall. One thread, the controller's.
@@ -29,4 +29,4 @@ class FolderWatch {
   StorageThread probe_{StorageThread::Descriptors::shared};
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

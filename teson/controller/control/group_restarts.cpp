@@ -8,7 +8,7 @@
 #include "teson/controller/timeouts.h"
 #include "teson/hosts/limits.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 /// The dynamic loader's exit code: the program or a library of it could not be loaded.
@@ -91,7 +91,7 @@ GroupRestarts::Diagnosis GroupRestarts::diagnose_start(const GroupEnd& end) {
           .may_be_host = is_seen(end) && !(end.hung && end.spans_hosts),
           .problem = is_not_loaded
                          ? fmt::format("replica {}: {}{}", end.replica,
-                                       end.exit.describe("workers"), memory_limit_advice())
+                                       end.exit.describe("workers"), hosts::memory_limit_advice())
                          : fmt::format("replica {} ended {} times before it trained; the last time "
                                        "{}. Its whole log: '{}'",
                                        end.replica, crashes_at_start_max + 1,
@@ -185,4 +185,4 @@ reliability::Decision GroupRestarts::next_on_sick_host(const std::string& host, 
   return decision;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

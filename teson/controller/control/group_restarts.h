@@ -19,7 +19,7 @@
 #include "teson/quorum/protocol.h"
 #include "teson/reliability/policy.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Who is at fault if a replica cannot start.
 enum class Blame : std::uint8_t {
@@ -130,4 +130,4 @@ class GroupRestarts {
   std::map<std::string, Instant> given_up_;  ///< and when
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 
 #include "teson/base/test_clock.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -325,4 +325,4 @@ TEST_F(Restarts, all_groups_share_the_budget_of_the_run) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

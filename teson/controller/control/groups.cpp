@@ -5,7 +5,7 @@
 #include <csignal>
 #include <utility>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // No start may take longer than this many idle limits and this many times the slowest one so far.
@@ -159,4 +159,4 @@ Blame Groups::blame() const {
   return has_trained_before_ || slowest_start_ ? Blame::host : Blame::undecided;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

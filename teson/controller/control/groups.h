@@ -10,7 +10,7 @@
 #include "teson/controller/control/run_context.h"
 #include "teson/controller/telemetry/stack_survey.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The present life of a replica group: one process or several, which live and die together.
 struct Group {
@@ -102,4 +102,4 @@ class Groups {
   Instant last_tick_{};
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

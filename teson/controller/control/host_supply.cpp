@@ -5,13 +5,13 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr Duration census_interval = std::chrono::milliseconds(200);
 constexpr Duration scheduler_interval = std::chrono::minutes(1);
 
-std::string healthy_nodes_text(const NodeShortage& shortage, const HostCensus& census) {
+std::string healthy_nodes_text(const NodeShortage& shortage, const hosts::HostCensus& census) {
   return fmt::format("{} of {} nodes are healthy", census.healthy, shortage.nodes);
 }
 
@@ -59,7 +59,7 @@ void HostSupply::tick() {
     return;
   next_census_ = now() + census_interval;
   if (blame == Blame::host) blame_abandoned_hosts();
-  const HostCensus census = cordon_.census();
+  const hosts::HostCensus census = cordon_.census();
   cordon_.hand_in();
   bool is_short = !run_.workers.exist() && census.admitted < resizer_.nodes_needed();
   // The healthy hosts may have room for some of the replicas, though not for all.
@@ -94,7 +94,7 @@ void HostSupply::judge_first_start() {
   std::set<std::string> taken = hosts_in_use();
   for (const auto& [host, reason] : suspects)
     taken.insert(host);
-  const HostCensus census = cordon_.census(taken);
+  const hosts::HostCensus census = cordon_.census(taken);
   const auto verdict = first_start_.judge(census.healthy, census.may_grow, now());
   if (verdict == FirstStart::Verdict::blame_job)
     stops_.give_up(problem_.message, problem_.kind == ErrorKind::invalid);
@@ -126,7 +126,7 @@ bool HostSupply::cannot_start(const Group& group) const {
          !cordon_.unhealthy_host_of(group.replica).empty();
 }
 
-NodeShortage HostSupply::describe_shortage(const HostCensus& census) {
+NodeShortage HostSupply::describe_shortage(const hosts::HostCensus& census) {
   int training = 0;
   int failed = 0;
   int starting = 0;
@@ -163,8 +163,8 @@ NodeShortage HostSupply::describe_shortage(const HostCensus& census) {
   if (run_.scheduler != nullptr && run_.hosts.names.empty()) shortage.renewal = run_.renewal();
   // If no agent can start, other nodes would fare no better.
   if (!has_workers && census.admitted + census.rejected == 0 &&
-      shortage.renewal == Scheduler::Renewal::requeue)
-    shortage.renewal = Scheduler::Renewal::none;
+      shortage.renewal == hosts::Scheduler::Renewal::requeue)
+    shortage.renewal = hosts::Scheduler::Renewal::none;
   const bool may_be_mistake = problem_.kind == ErrorKind::invalid && !run_.first_commit;
   if (has_workers ? shortage.is_stuck && (census.healthy == 0 || may_be_mistake)
                   : census.admitted == 0 && census.rejected > 0) {
@@ -174,7 +174,7 @@ NodeShortage HostSupply::describe_shortage(const HostCensus& census) {
   return shortage;
 }
 
-void HostSupply::remedy_shortage(const HostCensus& census) {
+void HostSupply::remedy_shortage(const hosts::HostCensus& census) {
   NodeShortage shortage = describe_shortage(census);
   Remedy remedy = choose_remedy(shortage);
   if (remedy == Remedy::wait) return;
@@ -188,7 +188,7 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
   bad.insert(census.bad.begin(), census.bad.end());
   const auto supply = run_.scheduler->find_nodes(shortage.nodes, bad);
   if (!supply && supply.error().kind == ErrorKind::invalid) {
-    shortage.renewal = Scheduler::Renewal::none;
+    shortage.renewal = hosts::Scheduler::Renewal::none;
     if (choose_remedy(shortage) == Remedy::fail)
       return stops_.give_up(state + ", and there are no others: " + supply.error().message);
   }
@@ -197,10 +197,10 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
                                 state + ", and there are no others: " + supply.error().message);
   if (remedy == Remedy::grow)
     return run_.journal.warning(job::Topic::cost, state + "; waiting for new pods");
-  shortage.supply = supply.value_or(Scheduler::Supply::enough);
+  shortage.supply = supply.value_or(hosts::Scheduler::Supply::enough);
   // Hosts that are merely drained or unhealthy are not excluded, and may recover.
-  if (shortage.supply == Scheduler::Supply::too_few && remembered.entries().empty())
-    shortage.supply = Scheduler::Supply::down;
+  if (shortage.supply == hosts::Scheduler::Supply::too_few && remembered.entries().empty())
+    shortage.supply = hosts::Scheduler::Supply::down;
   remedy = choose_remedy(shortage);
   if (remedy == Remedy::fail) return give_up_for(shortage, census);
   if (remedy == Remedy::wait)
@@ -209,7 +209,7 @@ void HostSupply::remedy_shortage(const HostCensus& census) {
   stops_.requeue(state + ", so the job is requeued for others", shortage.has_quorum);
 }
 
-void HostSupply::give_up_for(const NodeShortage& shortage, const HostCensus& census) {
+void HostSupply::give_up_for(const NodeShortage& shortage, const hosts::HostCensus& census) {
   has_blamed_job_ = census.healthy == 0 || shortage.suspects >= suspects_max(shortage.nodes);
   if (has_blamed_job_) (void)cordon_.remembered().acquit_suspects(run_.furthest_step());
   const std::string state = healthy_nodes_text(shortage, census);
@@ -222,4 +222,4 @@ void HostSupply::give_up_for(const NodeShortage& shortage, const HostCensus& cen
   stops_.give_up(state + "; " + problem_.message, problem_.kind == ErrorKind::invalid);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/controller/control/node_shortage.h"
 #include "teson/controller/control/resizer.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Decides which hosts are to blame for failed replicas, and how the run gets others.
 class HostSupply {
@@ -34,9 +34,9 @@ class HostSupply {
   void blame_abandoned_hosts();
   /// Whether it cannot start, or is only being tried again on a host where it could not.
   bool cannot_start(const Group& group) const;
-  NodeShortage describe_shortage(const HostCensus& census);
-  void remedy_shortage(const HostCensus& census);
-  void give_up_for(const NodeShortage& shortage, const HostCensus& census);
+  NodeShortage describe_shortage(const hosts::HostCensus& census);
+  void remedy_shortage(const hosts::HostCensus& census);
+  void give_up_for(const NodeShortage& shortage, const hosts::HostCensus& census);
 
   const RunContext& run_;
   Groups& groups_;
@@ -51,4 +51,4 @@ class HostSupply {
   bool has_blamed_job_ = false;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

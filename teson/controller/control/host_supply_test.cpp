@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -90,4 +90,4 @@ TEST(HostSupplyTest, a_new_job_is_tried_on_a_spare_before_it_is_blamed) {
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

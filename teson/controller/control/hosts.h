@@ -19,9 +19,11 @@
 #include "teson/job/run_folder.h"
 #include "teson/net/address.h"
 
-namespace teson::cluster {
-
+namespace teson::hosts {
 class DeepCheckCoordinator;
+}
+
+namespace teson::controller {
 
 /// The machines of a run as they are: lets host agents in, and has them started. The run's folder
 /// is at the same place on all, which need not share it. One thread, the controller's.
@@ -30,7 +32,7 @@ class Hosts {
   /// On any thread.
   struct Events {
     std::function<void(const std::string& line)> say;  ///< for people
-    HealthWatch::Sick sick;
+    hosts::HealthWatch::Sick sick;
     std::function<void(const std::string& host)> recovered;
     /// The host has failed the admission check, and is not used.
     std::function<void(const std::string& host, const std::string& reason)> rejected;
@@ -42,7 +44,8 @@ class Hosts {
   };
 
   /// The system, the folder and the configuration outlive it.
-  static Result<std::unique_ptr<Hosts>> open(actor::System& system, const HostsWanted& wanted,
+  static Result<std::unique_ptr<Hosts>> open(actor::System& system,
+                                             const hosts::HostsWanted& wanted,
                                              const job::RunFolder& folder,
                                              const job::Config& config,
                                              const std::set<std::string>& excluded, Events events);
@@ -55,7 +58,7 @@ class Hosts {
   Result<net::Address> free_port() const;
   /// Those to train on, once so many are there; until then `timed_out`, with how many have.
   Result<actor::HostMesh> joined(int count);
-  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
+  hosts::HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy);
   /// The host whose agent is to start the evaluation; unset for the controller itself.
   std::optional<actor::Host> evaluation_host(bool needs_gpu) const;
   /// Checks an admitted host again. Returns false if the host is gone.
@@ -63,7 +66,7 @@ class Hosts {
   FolderCopies& copies() { return *copies_; }
 
  private:
-  Hosts(actor::System& system, HostsWanted wanted, std::filesystem::path address_file)
+  Hosts(actor::System& system, hosts::HostsWanted wanted, std::filesystem::path address_file)
       : system_(system), wanted_(std::move(wanted)), address_file_(std::move(address_file)) {}
 
   /// Opens the health checks, and returns what to do with a host that has joined.
@@ -73,15 +76,15 @@ class Hosts {
                                                       const Events& events);
 
   actor::System& system_;
-  const HostsWanted wanted_;
+  const hosts::HostsWanted wanted_;
   const std::filesystem::path address_file_;
   net::Address address_;
-  std::shared_ptr<HostRoster> roster_;
+  std::shared_ptr<hosts::HostRoster> roster_;
   std::shared_ptr<FolderCopies> copies_;
-  std::shared_ptr<DeepCheckCoordinator> deep_checks_;  ///< none without a deep check
+  std::shared_ptr<hosts::DeepCheckCoordinator> deep_checks_;  ///< none without a deep check
   std::function<void(const std::string& host)> deep_check_ended_;
-  std::shared_ptr<HealthWatch> watch_;  ///< none: HealthMode::ignore
-  std::unique_ptr<Agents> agents_;
+  std::shared_ptr<hosts::HealthWatch> watch_;  ///< none: HealthMode::ignore
+  std::unique_ptr<hosts::Agents> agents_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -14,7 +14,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/net/socket.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::size_t lighthouse_restarts_max = 20;
@@ -23,7 +23,8 @@ constexpr std::size_t lighthouse_crashes_at_start_max = 5;
 }  // namespace
 
 LighthouseLink::LighthouseLink(const RunContext& run, const job::RunFolder& folder,
-                               EventQueue& queue, Groups& groups, Stops& stops, EventFilter filter)
+                               hosts::EventQueue& queue, Groups& groups, Stops& stops,
+                               EventFilter filter)
     : run_(run),
       folder_(folder),
       queue_(queue),
@@ -70,7 +71,7 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
   options.name = "lighthouse";
   options.heartbeat = run_.timeouts().ping();
   options.attach_deadline = run_.timeouts().attach();
-  options.program = program_folder() / "teson";
+  options.program = hosts::program_folder() / "teson";
   options.arguments = [this](const actor::ProcPlace&) -> std::vector<std::string> {
     const job::ClusterSection& cluster = run_.config.cluster;
     if (!recovery_policy(run_.config).owns_quorum)
@@ -86,7 +87,7 @@ Result<void> LighthouseLink::spawn(actor::System& system, const Hosts* hosts) {
             "--heartbeat-ms", std::to_string(cluster.heartbeat_ms)};
   };
   options.environment = [this](const actor::ProcPlace&) {
-    std::map<std::string, std::string> variables{{secret_variable, folder_.secret()}};
+    std::map<std::string, std::string> variables{{hosts::secret_variable, folder_.secret()}};
     if (job::is_script(run_.config)) variables[actor::relay_log_request] = "1";
     return variables;
   };
@@ -104,12 +105,13 @@ void LighthouseLink::on_first_commit() {
 void LighthouseLink::on_exit(const actor::ProcExit& exit) {
   if (stops_.has_ended() || stops_.is_failing()) return;
   // Ending itself before it was of use, or for what only the user can mend, it would do so again.
-  if (exit.exit_code == ExitStatus::user_error || (exit.exit_code > 0 && !run_.first_commit)) {
+  if (exit.exit_code == hosts::ExitStatus::user_error ||
+      (exit.exit_code > 0 && !run_.first_commit)) {
     std::string_view words;
     if (!exit.last_lines.empty()) words = exit.last_lines.back();
     if (words.starts_with("teson: ")) words.remove_prefix(words.find(' ') + 1);
     return stops_.give_up(words.empty() ? exit.describe("lighthouse") : std::string(words),
-                          exit.exit_code == ExitStatus::user_error);
+                          exit.exit_code == hosts::ExitStatus::user_error);
   }
   const auto delay = restarts_.next(0);
   if (!delay)
@@ -237,4 +239,4 @@ void LighthouseLink::on_refused(const Error& error) {
   stops_.end({.reason = error.message, .users_mistake = !run_.first_commit});
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

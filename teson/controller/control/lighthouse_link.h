@@ -10,7 +10,7 @@
 #include "teson/hosts/event_queue.h"
 #include "teson/quorum/death_reporter.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The controller's side of the lighthouse. It runs one on this host unless an address is given,
 /// proves to it who is dead, and records what it decides. Under `teson torchrun`, that
@@ -20,7 +20,7 @@ class LighthouseLink {
   /// Sees each event first, and returns whether it has dealt with it.
   using EventFilter = std::function<bool(const quorum::Event&)>;
 
-  LighthouseLink(const RunContext& run, const job::RunFolder& folder, EventQueue& queue,
+  LighthouseLink(const RunContext& run, const job::RunFolder& folder, hosts::EventQueue& queue,
                  Groups& groups, Stops& stops, EventFilter filter);
 
   /// `hosts` is null for a run on this host alone.
@@ -61,7 +61,7 @@ class LighthouseLink {
 
   const RunContext& run_;
   const job::RunFolder& folder_;
-  EventQueue& queue_;
+  hosts::EventQueue& queue_;
   Groups& groups_;
   Stops& stops_;
   const EventFilter filter_;
@@ -75,4 +75,4 @@ class LighthouseLink {
   std::optional<quorum::DeathReporter> reporter_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

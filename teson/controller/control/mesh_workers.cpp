@@ -12,7 +12,7 @@
 #include "teson/hosts/worker_program.h"
 #include "teson/job/model_kind.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // What a step frees the next one takes again: glibc keeps it, in huge pages, where it would give it
@@ -23,7 +23,7 @@ constexpr Duration stack_deadline = std::chrono::seconds(15);
 
 // Their imports would compete with a starting worker's, and a short run has no use for them.
 Result<std::optional<Duration>> standby_delay(const job::Config& config) {
-  const std::string given = variable("TESON_STANDBY_SECONDS");
+  const std::string given = hosts::variable("TESON_STANDBY_SECONDS");
   if (given == "off" || !job::is_script(config) || !recovery_policy(config).owns_ranks ||
       !config.cluster.fault_tolerance || World::current() != nullptr)
     return std::nullopt;
@@ -47,13 +47,14 @@ Result<void> MeshWorkers::spawn(std::optional<actor::HostMesh>& hosts, int repli
   TESON_TRY(standby_delay_, standby_delay(config_));
   if (standby_delay_) standby_settings_ = job::python_settings(config_);
   const bool is_profiled = order_.profile.has_value();
-  TESON_TRY(WorkerProgram worker, wanted_.container ? contained_worker_program(config_, is_profiled)
-                                                    : worker_program(config_, is_profiled));
+  TESON_TRY(hosts::WorkerProgram worker, wanted_.container
+                                             ? hosts::contained_worker_program(config_, is_profiled)
+                                             : hosts::worker_program(config_, is_profiled));
   const bool is_tuned = recovery_policy(config_).owns_ranks;
   if (is_tuned && config_.train.device == job::DeviceKind::cuda)
     worker.environment.merge(
-        nccl_environment(hosts_ ? &hosts_->address() : nullptr, wanted_.interface));
-  worker.environment.merge(named_variables(wanted_.variables));
+        hosts::nccl_environment(hosts_ ? &hosts_->address() : nullptr, wanted_.interface));
+  worker.environment.merge(hosts::named_variables(wanted_.variables));
   if (is_tuned && std::getenv("GLIBC_TUNABLES") == nullptr)
     worker.environment.emplace("GLIBC_TUNABLES", keep_memory);
   if (job::is_script(config_)) worker.environment[actor::relay_log_request] = "1";
@@ -148,4 +149,4 @@ void MeshWorkers::meet(std::optional<int> replica, const std::vector<job::GroupP
     (void)control_->at(each).cast<&job::WorkerControl::meet>(places);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

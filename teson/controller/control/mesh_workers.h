@@ -11,7 +11,7 @@
 #include "teson/hosts/event_queue.h"
 #include "teson/job/diagnostics.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Workers as a mesh of actor processes, on this host or on those that join.
 class MeshWorkers final : public Workers {
@@ -19,8 +19,8 @@ class MeshWorkers final : public Workers {
   using OnRespawned = std::function<void(int replica, const Result<void>& result)>;
 
   /// All outlive it. `on_respawned` runs on the queue's thread.
-  MeshWorkers(const job::Config& config, const job::RunFolder& folder, const HostsWanted& wanted,
-              EventQueue& queue, OnRespawned on_respawned)
+  MeshWorkers(const job::Config& config, const job::RunFolder& folder,
+              const hosts::HostsWanted& wanted, hosts::EventQueue& queue, OnRespawned on_respawned)
       : config_(config),
         folder_(folder),
         wanted_(wanted),
@@ -47,8 +47,8 @@ class MeshWorkers final : public Workers {
   /// What `start` tells every worker.
   job::WorkerOrder& order() { return order_; }
 
-  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) override {
-    return hosts_ ? hosts_->census(is_unhealthy) : HostCensus();
+  hosts::HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) override {
+    return hosts_ ? hosts_->census(is_unhealthy) : hosts::HostCensus();
   }
   std::vector<std::string> host_names() const override { return system_->host_names(); }
   void avoid_host(const std::string& host) override { system_->avoid_host(host); }
@@ -101,8 +101,8 @@ class MeshWorkers final : public Workers {
 
   const job::Config& config_;
   const job::RunFolder& folder_;
-  const HostsWanted& wanted_;
-  EventQueue& queue_;
+  const hosts::HostsWanted& wanted_;
+  hosts::EventQueue& queue_;
   const OnRespawned on_respawned_;
   std::size_t shards_ = config_.cluster.workers_per_replica();
   bool is_elastic_ = false;
@@ -121,4 +121,4 @@ class MeshWorkers final : public Workers {
   std::optional<actor::ActorMesh<job::Diagnostics>> stacks_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

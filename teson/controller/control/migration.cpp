@@ -5,7 +5,7 @@
 
 #include "teson/controller/recovery_policy.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using reliability::Action;
@@ -122,4 +122,4 @@ bool Migration::on_quorum_event(const quorum::Event& event) {
   return false;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 
 #include "teson/controller/control/host_supply.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Moves replica groups away from unhealthy hosts while they train.
 class Migration {
@@ -51,4 +51,4 @@ class Migration {
   Instant next_look_{};
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -52,4 +52,4 @@ TEST(MigrationTest, the_only_replica_leaves_only_after_a_written_checkpoint) {
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

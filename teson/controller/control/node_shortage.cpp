@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <chrono>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // An autoscaler provides a node and pulls the image within this time.
@@ -18,7 +18,7 @@ int suspects_max(int nodes) {
 Remedy choose_remedy(const NodeShortage& shortage) {
   const bool blames_job = shortage.suspects >= suspects_max(shortage.nodes);
   // Growing disturbs nobody, so it waits for nothing.
-  if (shortage.renewal == Scheduler::Renewal::grow && !blames_job) {
+  if (shortage.renewal == hosts::Scheduler::Renewal::grow && !blames_job) {
     if (shortage.stalled >= new_pods_max && !shortage.may_improve) return Remedy::fail;
     return shortage.has_bad_hosts ? Remedy::grow : Remedy::wait;
   }
@@ -27,13 +27,13 @@ Remedy choose_remedy(const NodeShortage& shortage) {
   const bool can_train = shortage.has_quorum || (shortage.has_room_for_quorum && !blames_job);
   if (!shortage.renewal) return shortage.is_stuck && !can_train ? Remedy::fail : Remedy::wait;
   // Under a scheduler, idle nodes cost their owner, so a run that cannot train gives them back.
-  if (shortage.renewal == Scheduler::Renewal::none || blames_job)
+  if (shortage.renewal == hosts::Scheduler::Renewal::none || blames_job)
     return can_train ? Remedy::wait : Remedy::fail;
-  if (shortage.supply == Scheduler::Supply::enough) return Remedy::requeue;
+  if (shortage.supply == hosts::Scheduler::Supply::enough) return Remedy::requeue;
   if (can_train) return Remedy::wait;
   // The queue is the place to wait for nodes that are down, but not for those that are excluded.
-  return shortage.stalled || shortage.supply == Scheduler::Supply::too_few ? Remedy::fail
-                                                                           : Remedy::requeue;
+  return shortage.stalled || shortage.supply == hosts::Scheduler::Supply::too_few ? Remedy::fail
+                                                                                  : Remedy::requeue;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -6,7 +6,7 @@
 #include "teson/base/clock.h"
 #include "teson/hosts/launchers/scheduler.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// A run that lacks healthy hosts for some of its replicas.
 struct NodeShortage {
@@ -16,11 +16,12 @@ struct NodeShortage {
   bool is_stuck = false;       ///< no replica can start, and no lost host's return would help
   int suspects = 0;            ///< hosts that failed since the run last made progress
   bool has_bad_hosts = false;  ///< that are still connected
-  std::optional<Scheduler::Renewal> renewal;  ///< unset without a scheduler
+  std::optional<hosts::Scheduler::Renewal> renewal;  ///< unset without a scheduler
   /// For how long the job has started on none of its hosts, which may be its own fault.
   std::optional<Duration> stalled{};
   bool has_room_for_quorum = false;  ///< cluster.min_replicas fit on the usable hosts
-  Scheduler::Supply supply = Scheduler::Supply::enough;  ///< presumed until the scheduler is asked
+  hosts::Scheduler::Supply supply =
+      hosts::Scheduler::Supply::enough;  ///< presumed until the scheduler is asked
 };
 
 enum class Remedy : std::uint8_t {
@@ -36,4 +37,4 @@ int suspects_max(int nodes);
 /// Pure.
 Remedy choose_remedy(const NodeShortage& shortage);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,11 +2,11 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(NodeShortage, table) {
-  using enum Scheduler::Renewal;
+  using enum hosts::Scheduler::Renewal;
   const std::tuple<const char*, NodeShortage, Remedy> rows[] = {
       {"SLURM, and the others train", {.has_quorum = true, .renewal = requeue}, Remedy::requeue},
       {"SLURM, and the only replica is down",
@@ -32,19 +32,19 @@ TEST(NodeShortage, table) {
 TEST(NodeShortage, a_job_does_not_fail_while_its_minimum_fits_on_the_healthy_hosts) {
   NodeShortage shortage{.nodes = 4, .is_stuck = true, .suspects = 2, .has_room_for_quorum = true};
   EXPECT_EQ(choose_remedy(shortage), Remedy::wait);
-  shortage.renewal = Scheduler::Renewal::none;
+  shortage.renewal = hosts::Scheduler::Renewal::none;
   EXPECT_EQ(choose_remedy(shortage), Remedy::wait);
-  shortage.renewal = Scheduler::Renewal::requeue;
+  shortage.renewal = hosts::Scheduler::Renewal::requeue;
   EXPECT_EQ(choose_remedy(shortage), Remedy::requeue);
-  shortage.supply = Scheduler::Supply::too_few;
+  shortage.supply = hosts::Scheduler::Supply::too_few;
   EXPECT_EQ(choose_remedy(shortage), Remedy::wait);
   shortage.suspects = 3;  // it fails on host after host
   EXPECT_EQ(choose_remedy(shortage), Remedy::fail);
 }
 
 TEST(NodeShortage, a_small_cluster_is_not_waited_for_without_end) {
-  using enum Scheduler::Renewal;
-  using enum Scheduler::Supply;
+  using enum hosts::Scheduler::Renewal;
+  using enum hosts::Scheduler::Supply;
   using namespace std::chrono_literals;
   const std::tuple<const char*, NodeShortage, Remedy> rows[] = {
       {"it fails on both nodes, and there are others",
@@ -69,4 +69,4 @@ TEST(NodeShortage, a_small_cluster_is_not_waited_for_without_end) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -4,7 +4,7 @@
 #include "teson/controller/control/restarter.h"
 #include "teson/controller/control/stalled_replicas.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The parts that own the controller's state and rules. Each refers to those above it.
 struct Parts {
@@ -27,4 +27,4 @@ struct Parts {
   }
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

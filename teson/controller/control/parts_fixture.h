@@ -16,12 +16,12 @@
 #include "teson/base/test_folder.h"
 #include "teson/controller/control/parts.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Workers of one rank each, at most one to a host. It records what is done to them.
 struct FakeWorkers final : Workers {
-  HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) override {
-    HostCensus census{.admitted = static_cast<int>(joined.size()), .may_grow = may_grow};
+  hosts::HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) override {
+    hosts::HostCensus census{.admitted = static_cast<int>(joined.size()), .may_grow = may_grow};
     for (const std::string& host : joined)
       if (is_unhealthy(host)) census.bad.insert(host);
     census.healthy = census.admitted - static_cast<int>(census.bad.size());
@@ -82,7 +82,7 @@ struct FakeWorkers final : Workers {
   std::vector<std::string> calls;
 };
 
-struct FakeScheduler final : Scheduler {
+struct FakeScheduler final : hosts::Scheduler {
   Renewal renewal() const override { return Renewal::requeue; }
   Result<Supply> find_nodes(int /*nodes*/, const std::set<std::string>& /*bad*/) override {
     return Supply::enough;
@@ -97,11 +97,11 @@ struct FakeScheduler final : Scheduler {
 struct PartsOptions {
   int replicas = 2;  ///< on the hosts "a", "b" and so on
   int spares = 0;    ///< the next hosts
-  HealthMode health = HealthMode::act;
+  hosts::HealthMode health = hosts::HealthMode::act;
   bool has_scheduler = false;
   bool has_started = true;  ///< all replicas train, and step 1 is committed
   bool is_script = false;
-  DeepCheck deep_check{};
+  hosts::DeepCheck deep_check{};
 };
 
 /// What a session gives the parts.
@@ -123,7 +123,7 @@ struct TestSession {
   TestClock clock;
   const job::RunPaths paths{folder.path()};
   const job::Config config = make_config();
-  const HostsWanted hosts{
+  const hosts::HostsWanted hosts{
       .count = options.replicas, .health = options.health, .deep_check = options.deep_check};
   const job::FaultPlan no_faults;
   const std::unique_ptr<RunJournal> journal = RunJournal::open(paths, config, no_faults).value();
@@ -180,4 +180,4 @@ struct TestParts : TestSession, Parts {
   Calls calls() { return std::exchange(workers.calls, {}); }
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/base/signal_name.h"
 #include "teson/quorum/rules.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // A hung worker gets this long to print its stack.
@@ -145,4 +145,4 @@ std::string cause_of(const actor::ProcExit& exit) {
   return signal_name(exit.signal);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

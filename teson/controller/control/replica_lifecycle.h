@@ -13,7 +13,7 @@
 #include "teson/quorum/protocol.h"
 #include "teson/reliability/policy.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Why a replica that has ended cannot be expected to start again.
 enum class Stranded : std::uint8_t {
@@ -160,4 +160,4 @@ class ReplicaLifecycle {
 /// "SIGSEGV", "exit code 3", or what the actor runtime knows.
 std::string cause_of(const actor::ProcExit& exit);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -135,4 +135,4 @@ TEST(ReplicaSuccessor, remembers_a_failed_start_until_it_joins) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

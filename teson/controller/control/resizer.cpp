@@ -13,7 +13,7 @@
 #include "teson/base/json.h"
 #include "teson/controller/recovery_policy.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // With --min-nodes, the other hosts get this long to join before the job starts without them.
@@ -113,8 +113,8 @@ Scaling::Fleet Resizer::fleet() const {
       unusable.erase(groups_.host(group, shard));
   }
   return {.hosts = run_.workers.host_names(),
-          .is_allocation =
-              run_.hosts.from_here || (is_scheduled && run_.renewal() != Scheduler::Renewal::grow),
+          .is_allocation = run_.hosts.from_here ||
+                           (is_scheduled && run_.renewal() != hosts::Scheduler::Renewal::grow),
           .unusable = std::move(unusable),
           .elastic_nodes_min = run_.has_elastic_group() ? run_.hosts.count_min : 0,
           .may_borrow = run_.hosts.are_borrowed};
@@ -226,7 +226,7 @@ bool Resizer::steer() {
 }
 
 void Resizer::ask_for_pods() {
-  if (run_.hosts.count == 0 || run_.renewal() != Scheduler::Renewal::grow) return;
+  if (run_.hosts.count == 0 || run_.renewal() != hosts::Scheduler::Renewal::grow) return;
   if (now() < ask_for_pods_ || scaling_.replicas_on(fleet()) == scaling_.replicas()) return;
   ask_for_pods_ = now() + grow_interval;
   const auto grown =
@@ -290,4 +290,4 @@ bool Resizer::forgo(Group& group, const std::string& why) {
   return true;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

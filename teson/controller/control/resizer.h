@@ -7,7 +7,7 @@
 #include "teson/controller/control/audits.h"
 #include "teson/controller/control/size_endpoint.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Carries out what Scaling decides, for `teson scale`, `teson drain` and --min-nodes.
 class Resizer {
@@ -61,4 +61,4 @@ class Resizer {
   Instant ask_for_pods_{};                     ///< next
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

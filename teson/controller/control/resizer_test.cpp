@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(ResizerTest, scaling_up_fills_the_spares_and_is_saved) {
@@ -34,7 +34,7 @@ TEST(ResizerTest, a_drained_replica_leaves_once_its_successor_trains) {
 }
 
 TEST(ResizerTest, a_successor_that_cannot_start_cancels_the_drain) {
-  TestParts parts({.spares = 1, .health = HealthMode::observe});
+  TestParts parts({.spares = 1, .health = hosts::HealthMode::observe});
   ASSERT_TRUE(parts.resizer.accept({.what = SizeRequest::What::drain, .host = "a"}));
   parts.resizer.steer();
   parts.restarter.respawn_due(now());
@@ -56,4 +56,4 @@ TEST(ResizerTest, nothing_changes_during_a_rollback_or_a_stop) {
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/base/random.h"
 #include "teson/controller/storage/resume.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // How often a group that has no host looks for one.
@@ -62,7 +62,7 @@ GroupEnd Restarter::describe_end(const Group& group, bool is_injected) {
           .is_added = group.is_added && groups_.any_trains(),
           .blame = is_refusal ? Blame::job : groups_.blame(),
           .spans_hosts = run_.config.cluster.replicas < run_.hosts.count,
-          .can_renew = run_.renewal() != Scheduler::Renewal::none,
+          .can_renew = run_.renewal() != hosts::Scheduler::Renewal::none,
           .log = run_.paths.worker_log(static_cast<int>(exit.rank))};
 }
 
@@ -178,4 +178,4 @@ void Restarter::on_not_respawned(Group& group, const Error& error) {
   stops_.end_if_nobody_lives();
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

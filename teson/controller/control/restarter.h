@@ -6,7 +6,7 @@
 #include "teson/controller/control/script_exceptions.h"
 #include "teson/controller/control/suspect_checks.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Begins the reason for which a run without fault tolerance ends after a failure.
 inline constexpr std::string_view no_recovery_reason =
@@ -52,4 +52,4 @@ class Restarter {
   ScriptExceptions exceptions_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

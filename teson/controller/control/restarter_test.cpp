@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -81,4 +81,4 @@ TEST(RestarterTest, nobody_is_restarted_during_a_stop) {
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

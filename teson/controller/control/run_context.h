@@ -11,17 +11,17 @@
 #include "teson/controller/timeouts.h"
 #include "teson/hosts/launchers/scheduler.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What all parts of the controller know of a session. Only the controller changes it, and what it
 /// refers to outlives the parts.
 struct RunContext {
   const job::Config& config;
   const job::RunPaths& paths;
-  const HostsWanted& hosts;
+  const hosts::HostsWanted& hosts;
   RunJournal& journal;
   Workers& workers;
-  Scheduler* scheduler = nullptr;  ///< null outside SLURM and Kubernetes
+  hosts::Scheduler* scheduler = nullptr;  ///< null outside SLURM and Kubernetes
   Instant began = now();
   std::optional<Instant> first_commit;
   std::int64_t step = 0;               ///< the furthest that this session has committed
@@ -38,10 +38,10 @@ struct RunContext {
   int shards() const { return elastic_nodes.value_or(config.cluster.workers_per_replica()); }
   Timeouts timeouts() const { return Timeouts(config); }
   std::int64_t furthest_step() const { return std::max(step, journal.committed_before()); }
-  bool acts_on_health() const { return hosts.count > 0 && hosts.health == HealthMode::act; }
-  Scheduler::Renewal renewal() const {
-    return scheduler != nullptr ? scheduler->renewal() : Scheduler::Renewal::none;
+  bool acts_on_health() const { return hosts.count > 0 && hosts.health == hosts::HealthMode::act; }
+  hosts::Scheduler::Renewal renewal() const {
+    return scheduler != nullptr ? scheduler->renewal() : hosts::Scheduler::Renewal::none;
   }
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/base/ceil_div.h"
 #include "teson/console/terminal_text.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr int replicas_max = 4096;  // the limit of cluster.replicas
@@ -249,4 +249,4 @@ JobSize Scaling::size_of(std::span<const Slot> slots) const {
   return size;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

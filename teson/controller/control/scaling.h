@@ -11,7 +11,7 @@
 #include "teson/controller/admin/size_request.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// `invalid` if a job of this kind cannot change its size.
 Result<void> check_scalable(const job::Config& config);
@@ -92,4 +92,4 @@ class Scaling {
   std::set<std::string> drained_names_;  ///< as they were given
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -6,7 +6,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using testing::ElementsAre;
@@ -133,4 +133,4 @@ TEST_F(ScalingTest, refuses_what_cannot_be_done) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

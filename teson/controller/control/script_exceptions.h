@@ -6,7 +6,7 @@
 #include <string>
 #include <utility>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Tells a bug in a script from a passing error: a bug raises the same exception again, before the
 /// script's next boundary. Pure.
@@ -34,4 +34,4 @@ class ScriptExceptions {
   std::map<Raised, int> lives_;    ///< that each has ended
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

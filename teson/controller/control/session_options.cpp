@@ -8,7 +8,7 @@
 #include "teson/base/enum_name.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 using namespace std::chrono_literals;
 
@@ -32,7 +32,7 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
   if (!on_event.empty()) words.push_back("--on-event=" + on_event);
   if (!prometheus.empty()) words.push_back("--prometheus=" + prometheus);
   // The values travel in sbatch's environment, or in the run's Secret.
-  for (const auto& [name, value] : named_variables(options.hosts.variables))
+  for (const auto& [name, value] : hosts::named_variables(options.hosts.variables))
     words.push_back("--env=" + name);
   if (options.profile) {
     const auto steps = options.profile->steps;
@@ -42,4 +42,4 @@ std::vector<std::string> words_for_job(const SessionOptions& options, const job:
   return words;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

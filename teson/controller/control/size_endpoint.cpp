@@ -10,12 +10,12 @@
 
 #include "teson/base/json.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // The queue's thread may be waiting for this one to end, so it is never waited for alone.
 template <typename T>
-Result<T> await_reply(EventQueue& queue, int cancel_fd, const auto& ask) {
+Result<T> await_reply(hosts::EventQueue& queue, int cancel_fd, const auto& ask) {
   const auto promise = std::make_shared<std::promise<Result<T>>>();
   auto future = promise->get_future();
   queue.post([=] { ask([=](const Result<T>& reply) { promise->set_value(reply); }); });
@@ -27,7 +27,8 @@ Result<T> await_reply(EventQueue& queue, int cancel_fd, const auto& ask) {
 }
 
 template <typename T>
-Result<T> run_on(EventQueue& queue, const std::function<Result<T>(const SizeRequest&)>& function,
+Result<T> run_on(hosts::EventQueue& queue,
+                 const std::function<Result<T>(const SizeRequest&)>& function,
                  const SizeRequest& request, int cancel_fd) {
   return await_reply<T>(queue, cancel_fd, [=](const auto& reply) { reply(function(request)); });
 }
@@ -57,4 +58,4 @@ std::optional<Result<std::string>> SizeEndpoint::operator()(std::string_view lin
   }));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

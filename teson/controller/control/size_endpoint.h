@@ -8,7 +8,7 @@
 #include "teson/controller/telemetry/stack_survey.h"
 #include "teson/hosts/event_queue.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What a request would do to the job. `from` is 0 at the start of a session.
 struct SizeChange {
@@ -21,7 +21,7 @@ using SizeCheck = std::function<Result<void>(const SizeChange&)>;
 
 /// Answers the admin requests of `teson scale`, `drain`, `stacks`, `save` and `profile`.
 struct SizeEndpoint {
-  EventQueue& queue;
+  hosts::EventQueue& queue;
   /// These run on the queue's thread; only `resize` changes anything.
   std::function<Result<SizeChange>(const SizeRequest&)> preview;
   std::function<Result<JobSize>(const SizeRequest&)> resize;
@@ -36,4 +36,4 @@ struct SizeEndpoint {
   std::optional<Result<std::string>> operator()(std::string_view line, int cancel_fd) const;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

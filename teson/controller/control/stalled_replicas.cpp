@@ -5,7 +5,7 @@
 
 #include "teson/controller/control/deadlock.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 bool StalledReplicas::on_quorum_event(const quorum::Event& event) {
   if (event.kind != quorum::EventKind::trouble || event.cause != quorum::Cause::hang) return false;
@@ -56,4 +56,4 @@ void StalledReplicas::end_if_deadlocked(Group& group, const quorum::Event& event
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/stops.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Acts on a replica that holds up a script's job, before the lighthouse calls that a hang. It
 /// tells the user whom the job waits for, and keeps the replica from costing a stop its checkpoint.
@@ -43,4 +43,4 @@ class StalledReplicas {
   std::optional<std::int64_t> deadlock_step_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(StalledReplicasTest, a_stalled_replica_is_asked_for_its_stack_and_is_ended_only_for_a_stop) {
@@ -28,4 +28,4 @@ TEST(StalledReplicasTest, a_stalled_replica_is_asked_for_its_stack_and_is_ended_
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

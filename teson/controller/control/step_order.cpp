@@ -4,7 +4,7 @@
 #include <iterator>
 #include <utility>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 std::vector<job::StepReport> StepOrder::add(const job::StepReport& report) {
   if (report.incarnation < incarnation_) return {};  // of a history that was lost meanwhile
@@ -35,4 +35,4 @@ bool StepOrder::has_reached(std::int64_t step) const {
   return step_ ? step <= *step_ : beginnings_.contains(step);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

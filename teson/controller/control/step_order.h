@@ -10,7 +10,7 @@
 #include "teson/base/clock.h"
 #include "teson/job/reports.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Puts step reports in the order of their steps. Each replica reports over its own connection, so
 /// one that has just joined can overtake those who committed the steps before. Pure.
@@ -36,4 +36,4 @@ class StepOrder {
   std::multimap<std::int64_t, job::StepReport> held_;  ///< by step
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -64,4 +64,4 @@ TEST_F(StepOrderTest, a_history_begins_after_a_checkpoint) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/controller/recovery_policy.h"
 #include "teson/job/model_kind.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::size_t recent_steps = 8;
@@ -91,4 +91,4 @@ Duration expected_grace(const job::Config& config) {
   return from_seconds(std::clamp(2 * (step + checkpoint), configured, 3600.0));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/base/clock.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Measures how long a run needs to stop without losing a step. It reads no clock. One thread.
 class StopBudget {
@@ -45,4 +45,4 @@ class StopBudget {
 /// estimated while train.device is "auto".
 Duration expected_grace(const job::Config& config);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

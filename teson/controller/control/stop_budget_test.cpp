@@ -2,7 +2,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -64,4 +64,4 @@ TEST(StopBudget, an_open_device_is_not_taken_for_cpus) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -12,7 +12,7 @@
 #include "teson/controller/storage/resume.h"
 #include "teson/job/serves_calls.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // A job that reaches its time limit is not requeued, so it must exit before.
@@ -200,7 +200,7 @@ Instant Stops::deadline() const {
 
 void Stops::refuse_futile_requeue(std::int64_t saved_before) {
   if (end_->kind != job::EndKind::stopped || time_is_over_ || !run_.first_commit) return;
-  if (run_.renewal() != Scheduler::Renewal::requeue) return;
+  if (run_.renewal() != hosts::Scheduler::Renewal::requeue) return;
   if (script_has_saved_ || newest_checkpoint_step(run_.config) > saved_before) return;
   if (!stops_for_allocation_end_ && !run_.scheduler->is_at_time_limit()) return;
   end_->kind = job::EndKind::failed;
@@ -227,4 +227,4 @@ void Stops::warn_of_short_notice() {
       to_seconds(budget_.needed()) + 1);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

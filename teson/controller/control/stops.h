@@ -6,7 +6,7 @@
 #include "teson/controller/control/groups.h"
 #include "teson/controller/control/stop_budget.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// How a session ends, also early: by a signal, at a time limit, or because it cannot go on.
 class Stops {
@@ -87,4 +87,4 @@ class Stops {
   std::optional<job::RunEnd> end_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

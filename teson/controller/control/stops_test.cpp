@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -89,4 +89,4 @@ TEST(StopsTest, a_job_stops_before_its_allocation_ends_and_is_not_requeued_in_va
 
 }  // namespace
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,9 +8,11 @@
 #include "teson/base/error.h"
 #include "teson/job/reports.h"
 
-namespace teson::cluster {
-
+namespace teson::hosts {
 class EventQueue;
+}
+
+namespace teson::controller {
 class MeshWorkers;
 struct Parts;
 
@@ -43,6 +45,6 @@ class Supervisor {
 
 /// The parts, the workers and the queue must outlive the Supervisor.
 using OpenSupervisor = std::function<Result<std::unique_ptr<Supervisor>>(
-    Parts&, MeshWorkers&, EventQueue&, const Supervisor::Reports&)>;
+    Parts&, MeshWorkers&, hosts::EventQueue&, const Supervisor::Reports&)>;
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -4,13 +4,13 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void SuspectChecks::add(const std::string& host) {
   if (run_.hosts.deep_check.command.empty() || run_.hosts.count == 0 || host.empty()) return;
   const auto last = checked_.find(host);
   const bool is_repeat = last != checked_.end() && run_.furthest_step() <= last->second.step &&
-                         now() < last->second.at + deep_recheck_interval;
+                         now() < last->second.at + hosts::deep_recheck_interval;
   if (!is_repeat) suspects_.insert(host);
 }
 
@@ -37,4 +37,4 @@ void SuspectChecks::start_due(const std::string& occupied) {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/controller/control/cordon.h"
 #include "teson/controller/control/groups.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Decides when the host on which a failure began runs the site's deep check again: as soon as no
 /// worker is left there. The host is cordoned meanwhile, so its replicas restart on a spare, or
@@ -39,4 +39,4 @@ class SuspectChecks {
   std::map<std::string, Checked> checked_;  ///< by host
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -2,7 +2,7 @@
 
 #include "teson/controller/control/parts_fixture.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(SuspectChecksTest, the_host_of_a_dead_replica_is_cordoned_while_it_is_checked) {
@@ -63,4 +63,4 @@ TEST(SuspectChecksTest, a_planned_end_makes_no_suspect) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -9,7 +9,7 @@
 #include "teson/hosts/host_roster.h"
 #include "teson/job/control.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The worker processes of a run and their hosts: all that the controller's parts can touch. Tests
 /// put a fake in its place. The controller's thread.
@@ -18,7 +18,7 @@ class Workers {
   virtual ~Workers() = default;
 
   /// Empty for a run on this host alone.
-  virtual HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) = 0;
+  virtual hosts::HostCensus census(const std::function<bool(const std::string&)>& is_unhealthy) = 0;
   /// These are as in actor::System and Hosts.
   virtual std::vector<std::string> host_names() const = 0;
   virtual void avoid_host(const std::string& host) = 0;
@@ -50,4 +50,4 @@ class Workers {
   virtual void checkpoint_now() = 0;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

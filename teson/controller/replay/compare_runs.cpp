@@ -14,7 +14,7 @@
 #include "teson/job/config_keys.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using Runs = std::array<const RecordedRun*, 2>;
@@ -215,4 +215,4 @@ Result<Comparison> compare_runs(const RecordedRun& left, const RecordedRun& righ
   return comparison;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/base/error.h"
 #include "teson/controller/replay/recorded_run.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct Comparison {
   /// The steps that both runs have records of, and how many of them have both gradient digests.
@@ -21,4 +21,4 @@ struct Comparison {
 /// from their prepared corpora, if they still have them.
 Result<Comparison> compare_runs(const RecordedRun& left, const RecordedRun& right);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -20,7 +20,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/job/replay_order.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using Json = nlohmann::ordered_json;
@@ -163,7 +163,7 @@ std::string skipping_command(const RecordedRun& run, std::int64_t checkpoint, st
     append(words, {"--rewind", std::to_string(checkpoint)});
   }
   append(words, {"--set", fmt::format("data.skip_batches=[\"{}\"]", fmt::join(skipped, "\",\""))});
-  return shell_command(words);
+  return hosts::shell_command(words);
 }
 
 Result<Explanation> explain_replay(const RecordedRun& run, const RecordedRun& replay) {
@@ -197,4 +197,4 @@ Result<Explanation> explain_replay(const RecordedRun& run, const RecordedRun& re
   return explanation;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include "teson/base/error.h"
 #include "teson/controller/replay/recorded_run.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What `teson replay` prints of a step: docs/guides/replay.md.
 struct Explanation {
@@ -20,4 +20,4 @@ Result<Explanation> explain_replay(const RecordedRun& run, const RecordedRun& re
 /// The command that rewinds a run to a checkpoint, or with 0 to its start, and skips a batch.
 std::string skipping_command(const RecordedRun& run, std::int64_t checkpoint, std::int64_t batch);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

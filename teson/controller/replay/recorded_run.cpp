@@ -6,7 +6,7 @@
 #include "teson/controller/recovery_policy.h"
 #include "teson/controller/storage/rewind.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 Result<RecordedRun> RecordedRun::read(const std::filesystem::path& dir) {
   RecordedRun run{.paths = {dir}};
@@ -57,4 +57,4 @@ std::string RecordedRun::hardware_at(std::int64_t step) const {
   return hardware;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/update_numbers.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What a run's folder says of its history. Reading changes nothing, and the run may be live.
 struct RecordedRun {
@@ -37,4 +37,4 @@ inline std::int64_t batch_of(const job::StepRecord& record) {
   return record.batch > 0 ? record.batch : record.step;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -25,7 +25,7 @@
 #include "teson/job/replay_order.h"
 #include "teson/job/serves_calls.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -145,7 +145,7 @@ Result<job::Config> fill_replay_folder(const ReplayStart& start, std::int64_t st
 }
 
 Result<void> train_until(const job::Config& config, std::int64_t step) {
-  EventQueue queue;
+  hosts::EventQueue queue;
   std::stop_source stop;
   Controller* listener = nullptr;
   const Signals signals([&](int signal) {
@@ -220,4 +220,4 @@ Result<fs::path> prepare_debugging_step(const ReplayRequest& request) {
   return folder;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/base/error.h"
 #include "teson/controller/replay/explanation.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct ReplayRequest {
   std::filesystem::path run;
@@ -25,4 +25,4 @@ Result<Explanation> replay_step(const ReplayRequest& request);
 /// may also be the one after the run's last.
 Result<std::filesystem::path> prepare_debugging_step(const ReplayRequest& request);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -4,7 +4,7 @@
 #include "teson/controller/recovery_policy.h"
 #include "teson/controller/resolve/internal/steps.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request) {
   if (config.train.device == job::DeviceKind::cpu) {
@@ -51,4 +51,4 @@ Result<job::Config> assign_gpus(job::Config config, const GpuRequest& request) {
   return config;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -3,7 +3,7 @@
 
 #include "teson/controller/resolve/internal/steps.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using testing::HasSubstr;
@@ -48,4 +48,4 @@ TEST(PresumedDevice, a_pods_gpus_bind_only_a_new_job) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

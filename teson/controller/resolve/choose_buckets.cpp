@@ -11,14 +11,15 @@
 #include "teson/hosts/health/bandwidth_check.h"
 #include "teson/plan/plan.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // A worker's share of the slower of two hosts' links, since one may be the controller's own.
 std::optional<double> measure_link_gbps(const actor::HostMesh& hosts, double workers_per_host) {
   std::optional<double> slowest;
   for (std::size_t rank = 0; rank < std::min<std::size_t>(2, hosts.size()); ++rank) {
-    const auto found = measure_bandwidth(hosts.host(rank).spawn<MachineHealth>("link"));
+    const auto found =
+        hosts::measure_bandwidth(hosts.host(rank).spawn<hosts::MachineHealth>("link"));
     if (!found) return std::nullopt;
     slowest = std::min(slowest.value_or(found->sustained), found->sustained);
   }
@@ -71,4 +72,4 @@ AutomaticBuckets automatic_buckets(const Draft& draft, const GpuCheck& check) {
   return AutomaticBuckets{planned.sizes, choose};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

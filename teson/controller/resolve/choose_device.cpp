@@ -10,7 +10,7 @@
 #include "teson/hosts/worker_program.h"
 #include "teson/job/model_kind.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // `over_hosts`: the run uses several machines, whose workers look for themselves.
@@ -19,13 +19,13 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
   auto& device = config.train.device;
   const bool is_wanted = device == cuda;
   const bool debugs = config.train.engine == job::EngineKind::debug;
-  if (device == cpu || debugs || (!is_wanted && !has_gpu_driver())) {
+  if (device == cpu || debugs || (!is_wanted && !hosts::has_gpu_driver())) {
     device = cpu;
     return "";
   }
-  if (is_wanted && over_hosts) return list_gpus();
-  const std::string python = job::is_script(config) ? model_python(config).value_or("") : "";
-  TESON_TRY(std::string found, describe_gpus(python));
+  if (is_wanted && over_hosts) return hosts::list_gpus();
+  const std::string python = job::is_script(config) ? hosts::model_python(config).value_or("") : "";
+  TESON_TRY(std::string found, hosts::describe_gpus(python));
   const std::size_t first_gpu = found.find("GPU 0: ");
   if (first_gpu != std::string::npos) {
     device = cuda;
@@ -51,7 +51,7 @@ Result<std::string> find_device(job::Config& config, bool over_hosts) {
 Result<void> choose_device(Draft& draft) {
   if (!recovery_policy(draft.config).owns_ranks) return {};  // the script chooses
   job::TrainSection& train = draft.config.train;
-  HostsWanted& hosts = draft.hosts;
+  hosts::HostsWanted& hosts = draft.hosts;
   const bool was_open = train.device == job::DeviceKind::automatic;
   TESON_TRY(draft.gpus, find_device(draft.config, hosts.count > 0));
   // What was chosen, or kept from before, may not be able to do all the rest.
@@ -62,13 +62,13 @@ Result<void> choose_device(Draft& draft) {
                  .fused_kernels = !train.fused_kernels};
   if (on_gpu && !job::is_script(draft.config)) train.fused_kernels = train.fuses();
   train.compute = job::choose_compute(train.compute, on_gpu);
-  if (!on_gpu && was_open && !has_gpu_driver() && (!hosts.names.empty() || hosts.from_here))
+  if (!on_gpu && was_open && !hosts::has_gpu_driver() && (!hosts.names.empty() || hosts.from_here))
     console::tell(
         "training on CPUs, since this host has no GPU; --gpus-per-node uses the nodes'\n");
-  if (!on_gpu || hosts.count > 0 || hosts.gpus_per_node <= count_gpus(draft.gpus)) return {};
+  if (!on_gpu || hosts.count > 0 || hosts.gpus_per_node <= hosts::count_gpus(draft.gpus)) return {};
   return fail(ErrorKind::invalid,
               fmt::format("expected {} GPUs (--gpus-per-node), but found fewer:\n{}",
                           hosts.gpus_per_node, draft.gpus));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

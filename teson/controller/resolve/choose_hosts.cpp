@@ -13,17 +13,17 @@
 #include "teson/job/model_kind.h"
 #include "teson/net/address.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // GPUs that were asked for are always used. Those that an allocation merely has are used too,
 // but never lower its replicas.
 Result<void> use_gpus(Draft& draft) {
   job::Config& config = draft.config;
-  HostsWanted& hosts = draft.hosts;
+  hosts::HostsWanted& hosts = draft.hosts;
   const bool is_asked = hosts.gpus_per_node > 0;
   const int gpus = is_asked              ? hosts.gpus_per_node
-                   : hosts.names.empty() ? own_launcher().allocated_gpus(hosts.count > 0)
+                   : hosts.names.empty() ? hosts::own_launcher().allocated_gpus(hosts.count > 0)
                                          : 0;
   const bool is_open = config.train.device == job::DeviceKind::automatic;
   if (gpus == 0) return {};
@@ -56,13 +56,13 @@ Result<void> use_gpus(Draft& draft) {
 
 Result<void> choose_hosts(Draft& draft) {
   job::Config& config = draft.config;
-  HostsWanted& hosts = draft.hosts = draft.options.hosts;
+  hosts::HostsWanted& hosts = draft.hosts = draft.options.hosts;
   hosts.start_anew |= draft.options.start_anew;
   hosts.job_mark = fmt::format("{:016x}", entropy64());
   if (hosts.count == 0) hosts.count = static_cast<int>(hosts.names.size());
-  if (hosts.count == 0 && own_launcher().nodes() > (hosts.container ? 0 : 1))
-    hosts.count =
-        !recovery_policy(config).owns_ranks ? config.cluster.workers() : own_launcher().nodes();
+  if (hosts.count == 0 && hosts::own_launcher().nodes() > (hosts.container ? 0 : 1))
+    hosts.count = !recovery_policy(config).owns_ranks ? config.cluster.workers()
+                                                      : hosts::own_launcher().nodes();
   if (hosts.count == 0 &&
       (hosts.spares > 0 || !hosts.listen.empty() || hosts.from_here || hosts.encrypt)) {
     return fail(ErrorKind::invalid,
@@ -76,9 +76,9 @@ Result<void> choose_hosts(Draft& draft) {
                 "tls:HOST:PORT",
                 config.cluster.lighthouse);
   }
-  TESON_TRY_VOID(check_hosts(hosts));
+  TESON_TRY_VOID(hosts::check_hosts(hosts));
   TESON_TRY_VOID(use_gpus(draft));
-  if (!hosts.batch_options.empty() && !hosts.from_here && !submits_to(hosts)) {
+  if (!hosts.batch_options.empty() && !hosts.from_here && !hosts::submits_to(hosts)) {
     return fail(ErrorKind::invalid,
                 "--sbatch: this command submits no SLURM job; that takes --nodes, on a host that "
                 "has sbatch and is outside an allocation");
@@ -97,7 +97,7 @@ Result<void> choose_hosts(Draft& draft) {
 
 Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check) {
   const job::Config& config = draft.config;
-  const HostsWanted& hosts = draft.hosts;
+  const hosts::HostsWanted& hosts = draft.hosts;
   if (hosts.count_min == 0 || hosts.count_min == hosts.count ||
       !recovery_policy(config).owns_quorum)
     return {};
@@ -113,4 +113,4 @@ Result<void> check_min_nodes(const Draft& draft, const SizeCheck& check) {
   return valid ? valid : fail(valid.error().in(fmt::format("--min-nodes {}", hosts.count_min)));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

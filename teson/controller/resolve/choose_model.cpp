@@ -20,7 +20,7 @@
 #include "teson/weights/tensor_files.h"
 #include "teson/weights/transformers_model.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -97,7 +97,7 @@ Result<void> check_run_as_base(const job::Config& config, const job::Config& wri
               "train.init_from: '{}' is a run, but this job's model is built by "
               "transformers. Export it first (teson export {} FOLDER{}), and name "
               "that folder",
-              config.train.init_from, shell_word(config.train.init_from),
+              config.train.init_from, hosts::shell_word(config.train.init_from),
               writer.lora.rank > 0 ? " --merge" : "");
 }
 
@@ -183,7 +183,8 @@ Result<void> find_base_weights(Draft& draft) {
   if (draft.record) return {};
   const bool is_for_workers = !stays && !job::is_built_in(config);
   // A host that only submits the job may not see it.
-  if (is_for_workers && submits_to(draft.hosts) && !file_exists(draft.pretrained.model)) return {};
+  if (is_for_workers && hosts::submits_to(draft.hosts) && !file_exists(draft.pretrained.model))
+    return {};
   TESON_TRY(draft.base_model, weights::ModelSource::open_base(draft.pretrained.model));
   // A run's steps leave no NaN, and each worker verifies the part that it reads.
   if (is_for_workers || draft.base_model->writer() != nullptr) return {};
@@ -229,4 +230,4 @@ Result<void> keep_base_model(const Draft& draft) {
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

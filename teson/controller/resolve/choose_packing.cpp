@@ -9,7 +9,7 @@
 #include "teson/controller/resolve/internal/steps.h"
 #include "teson/data/job_data.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::uint64_t trial_tokens = 1024;
@@ -90,4 +90,4 @@ Result<void> choose_packing(Draft& draft) {
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -13,18 +13,18 @@
 #include "teson/hosts/worker_program.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // The script's Python has the list of the settings that any resume may change.
 bool differ_only_freely(const job::Config& before, const job::Config& config) {
-  const auto python = model_python(config);
+  const auto python = hosts::model_python(config);
   if (!python) return false;
   auto words = data::python_command("teson.launch.arguments", python->string());
   words.push_back(std::to_string(before.script.command.size()));
   append(words, before.script.command);
   append(words, config.script.command);
-  return output_of(words).value_or("") == "free";
+  return hosts::output_of(words).value_or("") == "free";
 }
 
 bool has_script_ended(const job::Config& config) {
@@ -43,7 +43,7 @@ Result<std::optional<Rewind>> choose_rewind(const Draft& draft) {
   const bool has_other_arguments = std::ranges::any_of(
       differences, [](const auto& difference) { return difference.key == "script.command"; });
   const bool is_accepted =
-      !variable(accept_changes_variable).empty() ||
+      !hosts::variable(accept_changes_variable).empty() ||
       (!options.start_from.empty() && is_at_origin({job::run_dir(config)})) ||
       (has_other_arguments && differences.size() == 1 && differ_only_freely(*draft.before, config));
   if (options.rewind && has_other_arguments && !is_accepted) {
@@ -73,7 +73,8 @@ Result<void> start_branch(const Draft& draft) {
 }  // namespace
 
 Result<void> find_origin(Draft& draft, bool may_write) {
-  if (const char* secret = std::getenv(secret_variable)) draft.folder_options.secret = secret;
+  if (const char* secret = std::getenv(hosts::secret_variable))
+    draft.folder_options.secret = secret;
   // Only the first pod sees the cluster's folders.
   if (draft.options.start_from.empty() || draft.options.on) return {};
   TESON_TRY(draft.branch,
@@ -108,4 +109,4 @@ Result<void> begin_stage(const Draft& draft) {
   return begun.map_error(in_start_from);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

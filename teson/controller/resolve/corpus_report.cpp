@@ -9,7 +9,7 @@
 #include "teson/console/terminal_text.h"
 #include "teson/data/source_format.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 std::string skipped_files(const data::CorpusOptions& corpus) {
@@ -107,4 +107,4 @@ std::string describe_too_long(const data::PackingCounts& counts, std::string_vie
       counts.dropped, counts.longest - 1);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

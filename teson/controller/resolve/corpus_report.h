@@ -5,7 +5,7 @@
 #include "teson/data/prepare.h"
 #include "teson/data/sampler.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 // Lines that tell the user what became of the data.
 
@@ -19,4 +19,4 @@ std::string describe_packing(const data::Sampler& sampler);
 /// Empty if all conversations of the split fit a sequence.
 std::string describe_too_long(const data::PackingCounts& counts, std::string_view split);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/weights/exported_model.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // The dry runs of one model, and for a Python model its exports by batch.sequences. It removes the
@@ -54,7 +54,7 @@ class DryRuns {
     if (job::is_python_model(config)) {
       TESON_TRY(arguments.emplace_back(), folder_for(config));
     }
-    TESON_TRY(const auto output, ask_worker(arguments));
+    TESON_TRY(const auto output, hosts::ask_worker(arguments));
     return outputs_[text] = output;
   }
 
@@ -89,4 +89,4 @@ Result<DescribedModel> describe_model(const Draft& draft, const job::Config& con
   return DescribedModel{plan::describe_table(config, table), dry_run, exported.recomputes};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -16,7 +16,7 @@
 #include "teson/weights/base_weights.h"
 #include "teson/weights/transformers_model.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -59,7 +59,7 @@ Result<void> take_named_tokenizer(Draft& draft, std::size_t& base_tokens) {
   Pretrained& found = draft.pretrained;
   TESON_TRY(fs::path path, tokenizer_reference(config).locate(config.model.python, draft.stop));
   // A host that only submits the job may lack the file.
-  if (submits_to(draft.hosts) && !file_exists(path)) return {};
+  if (hosts::submits_to(draft.hosts) && !file_exists(path)) return {};
   if (std::error_code code; fs::is_directory(path, code)) path /= data::tokenizer_file;
   if (!draft.record) {
     TESON_TRY(const auto own, path.filename() == data::tokenizer_file
@@ -202,4 +202,4 @@ Result<void> keep_tokenizer(const job::Config& config, const Pretrained& pretrai
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

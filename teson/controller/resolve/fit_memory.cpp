@@ -16,7 +16,7 @@
 #include "teson/job/resources.h"
 #include "teson/plan/plan.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // Whether a dry run is not worth its time: the job fits even if a pass takes thrice its estimate.
@@ -72,20 +72,21 @@ Result<void> fit_cpu_memory(job::Config& config, const DescribedModel& described
 }
 
 // What this machine's list of `gpus` tells of those that the job gets.
-GpuCheck gpu_check(const job::Config& config, const HostsWanted& hosts, const std::string& gpus,
-                   bool is_resumed) {
+GpuCheck gpu_check(const job::Config& config, const hosts::HostsWanted& hosts,
+                   const std::string& gpus, bool is_resumed) {
   // Outside an allocation, other hosts may have more GPUs than this one.
-  const bool trains_here =
-      hosts.count == 0 || own_launcher().nodes() > 0 || own_launcher().keeps_processes();
+  const bool trains_here = hosts.count == 0 || hosts::own_launcher().nodes() > 0 ||
+                           hosts::own_launcher().keeps_processes();
   const int nodes = std::max(hosts.count, 1);
   const int per_node = trains_here ? ceil_div(config.cluster.workers(), nodes) : 1;
-  return {.capacity = hosts.from_here ? std::nullopt : gpu_bytes_per_worker(gpus, per_node),
+  return {.capacity = hosts.from_here ? std::nullopt : hosts::gpu_bytes_per_worker(gpus, per_node),
           .product = plan::find_product(gpus),
           .is_resumed = is_resumed};
 }
 
-Result<void> fit_workers(job::Config& config, const DescribedModel& model, const HostsWanted& hosts,
-                         const std::string& gpus, bool is_resumed) {
+Result<void> fit_workers(job::Config& config, const DescribedModel& model,
+                         const hosts::HostsWanted& hosts, const std::string& gpus,
+                         bool is_resumed) {
   if (config.train.device != job::DeviceKind::cuda)
     return fit_cpu_memory(config, model, hosts.count);
   TESON_TRY(const std::string notes,
@@ -101,7 +102,7 @@ SizeCheck size_check(const Draft& draft, const job::Config& config) {
     job::Config tried = config;
     tried.cluster.replicas = replicas;
     tried.cluster.min_replicas = survivors;
-    HostsWanted others = hosts;
+    hosts::HostsWanted others = hosts;
     others.count = nodes;
     TESON_TRY_VOID(job::validate_config(tried, "the configuration"));
     return model ? fit_workers(tried, *model, others, gpus, /*is_resumed=*/true) : Result<void>();
@@ -157,4 +158,4 @@ Result<void> prepare_sizing(Draft& draft) {
   return check_min_nodes(draft, draft.check_size);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/skipped_batches.h"
 #include "teson/weights/open_checkpoint.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 Result<data::Stage> stage_until(const job::Config& config, const data::PreparedCorpus& corpus,
@@ -59,4 +59,4 @@ Result<void> follow_earlier_stage(Draft& draft) {
   return go_on_after(draft, earlier, static_cast<std::int64_t>(checkpoint->meta().step));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -6,7 +6,7 @@
 #include "teson/job/recompute.h"
 #include "teson/plan/plan.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 // With cluster.buckets, the weights can be there twice and the gradient whole.
 bool fits_gpu_by_far(job::Config config, const plan::Model& model, double capacity) {
@@ -63,4 +63,4 @@ Result<std::string> fit_gpu_memory(job::Config& config, const DescribedModel& de
   return notes + plan::evaluation_warning(memory);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -4,7 +4,7 @@
 #include "teson/controller/resolve/internal/steps.h"
 #include "teson/hosts/local_gpus.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // On eight shards, the state of the 8B model takes 16.06 GB and its buffers 0.40 GB.
@@ -29,10 +29,10 @@ Result<std::string> fit_llama(job::Config& config, const GpuCheck& check,
 
 TEST(GpuPreflight, divides_a_gpu_among_the_workers_that_share_it) {
   const char* two = "libtorch 2\nGPU 0: A, B, 2.0 GiB\nGPU 1: C, 1.0 GiB";
-  EXPECT_EQ(gpu_bytes_per_worker(two, 1), 2147483648.0);
-  EXPECT_EQ(gpu_bytes_per_worker(two, 3), 536870912.0);
+  EXPECT_EQ(hosts::gpu_bytes_per_worker(two, 1), 2147483648.0);
+  EXPECT_EQ(hosts::gpu_bytes_per_worker(two, 3), 536870912.0);
   for (const char* unknown : {"", "no GPU", "GPU 0: test device", "GPU 0: A, many GiB"})
-    EXPECT_FALSE(gpu_bytes_per_worker(unknown, 1)) << unknown;
+    EXPECT_FALSE(hosts::gpu_bytes_per_worker(unknown, 1)) << unknown;
 }
 
 TEST(GpuPreflight, settles_recompute_and_warns_about_the_evaluator) {
@@ -86,4 +86,4 @@ TEST(ChooseEngine, a_cpp_module_on_a_gpu_is_eager_unless_it_asks_for_the_graph) 
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/console/output.h"
 #include "teson/data/python_helper.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -68,4 +68,4 @@ Result<fs::path> HubReference::locate(const std::string& python, const std::stop
   return folder;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/base/error.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Whether this is NAME or OWNER/NAME, and no path here. What lies in an existing folder is a path
 /// even if it is missing, so that a mistyped "runs/NAME" is not looked for on the Hub.
@@ -45,4 +45,4 @@ inline HubReference tokenizer_reference(job::Config& config) {
   return {"data.tokenizer", config.data.tokenizer, config.data.tokenizer_revision};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/job/recompute.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 job::DeviceKind presumed_device(const job::Config& config, const std::optional<job::Config>& before,
                                 bool has_gpus) {
@@ -40,7 +40,7 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
   auto& train = config.train;
   train.device =
       presumed_device(config, !recovery_policy(config).owns_ranks ? std::nullopt : before,
-                      own_launcher().has_requested_gpus());
+                      hosts::own_launcher().has_requested_gpus());
   if (before && train.compute == job::Compute::automatic) train.compute = before->train.compute;
   if (before && before->train.device == job::DeviceKind::cuda && !train.fused_kernels &&
       !job::is_script(config))
@@ -75,4 +75,4 @@ Result<void> keep_choices(job::Config& config, const std::optional<job::Config>&
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -22,7 +22,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr const char* date_file = "template_date";
@@ -161,7 +161,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
       options, [&](const data::PrepareProgress& progress) { line.show(progress); }, stop);
   if (!prepared) {
     if (prepared.error().kind == ErrorKind::failed)
-      prepared.error().message += memory_limit_advice();
+      prepared.error().message += hosts::memory_limit_advice();
     return fail(prepared.error());
   }
   if (!date && prepared->manifest().has_conversations() && file_exists(run.config()))
@@ -172,7 +172,7 @@ Result<ReadyCorpus> prepare_corpus(const job::Config& config, const Pretrained& 
 
 Result<job::RunLength> check_corpus(const job::Config& config, const data::PreparedCorpus& corpus) {
   const auto& manifest = corpus.manifest();
-  TESON_TRY_VOID(check_open_files(
+  TESON_TRY_VOID(hosts::check_open_files(
       config.cluster.workers(), manifest.train.shards.size() + manifest.validation.shards.size()));
   if (const auto supported = job::require(config, job::Feature::conversations);
       !supported && corpus.train().masked())
@@ -201,4 +201,4 @@ Result<data::Sampler> row_sampler(const job::Config& config, const data::Prepare
   return data::Sampler::make(corpus.train(), options);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/data/sampler.h"
 #include "teson/job/config_keys.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What a job takes from train.init_from and data.tokenizer, each a path or a name on the Hugging
 /// Face Hub. A run that has begun takes it from its own folder instead, whatever has become of the
@@ -38,4 +38,4 @@ Result<job::RunLength> check_corpus(const job::Config& config, const data::Prepa
 /// One sequence a step, in the order of training, which does not depend on the batch's size.
 Result<data::Sampler> row_sampler(const job::Config& config, const data::PreparedCorpus& corpus);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

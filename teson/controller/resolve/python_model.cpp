@@ -22,7 +22,7 @@
 #include "teson/weights/base_model.h"
 #include "teson/weights/exported_model.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // What teson.training.models.export.prepare is asked.
@@ -73,9 +73,9 @@ Result<nlohmann::json> run_export(const job::Config& config, ExportRequest& requ
 std::string obstacle_to_compiler(const job::Config& config) {
   if (config.train.engine == job::EngineKind::eager) return "train.engine = \"eager\"";
   if (const std::string key = job::experts_key(config); !key.empty()) return key + " is set";
-  if (!file_exists(program_folder() / "teson-worker"))
+  if (!file_exists(hosts::program_folder() / "teson-worker"))
     return "this build of Tesón has no teson-worker";
-  const auto torch = torch_library_path();
+  const auto torch = hosts::torch_library_path();
   return torch ? "" : torch.error().message;
 }
 
@@ -85,7 +85,7 @@ Result<nlohmann::json> check_request(const job::Config& config, const ExportRequ
   const bool compares = !request.describes && !request.resumes;
   // With train.route = "compiler" there is no choice, and the workers report what fails.
   if (!compares && !splits && config.train.route != job::Route::automatic) return nlohmann::json();
-  TESON_TRY(const auto command, worker_command({"check-exported", job::to_toml(config)}));
+  TESON_TRY(const auto command, hosts::worker_command({"check-exported", job::to_toml(config)}));
   nlohmann::json check{{"command", command}, {"splits", splits}};
   if (!compares) return check;
   check["memory"] = job::usable_memory();
@@ -164,7 +164,7 @@ Result<void> take_route(job::Config& config, const nlohmann::json& found) {
 
 Result<std::unique_ptr<data::PythonHelper>> model_helper(const job::Config& config,
                                                          const std::stop_token& stop) {
-  TESON_TRY(const auto interpreter, model_python(config));
+  TESON_TRY(const auto interpreter, hosts::model_python(config));
   return std::make_unique<data::PythonHelper>(interpreter.string(), stop);
 }
 
@@ -209,4 +209,4 @@ Result<void> describe_python_model(const job::Config& config, const std::filesys
   return export_model(config, std::move(request), stop).map([](const nlohmann::json&) {});
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

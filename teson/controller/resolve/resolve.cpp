@@ -30,7 +30,7 @@
 #include "teson/job/train_version.h"
 #include "teson/weights/provide_base.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::size_t path_bytes_max = 1024;
@@ -111,8 +111,9 @@ Result<void> place_job(Draft& draft) {
   // The length of train.epochs is only known later.
   if (options.profile && !config.train.epochs)
     TESON_TRY_VOID(steps_to_profile(*options.profile, 0, config.train.steps));
-  if (job::is_built_in(config) && !draft.hosts.container) TESON_TRY_VOID(torch_library_path());
-  TESON_TRY_VOID(check_open_files(config.cluster.workers(), 0));
+  if (job::is_built_in(config) && !draft.hosts.container)
+    TESON_TRY_VOID(hosts::torch_library_path());
+  TESON_TRY_VOID(hosts::check_open_files(config.cluster.workers(), 0));
   return make_absolute(config);
 }
 
@@ -161,7 +162,8 @@ Result<void> open_folder(Draft& draft) {
     auto folder = job::RunFolder::open(draft.config.run.dir, draft.config, draft.folder_options);
     if (folder) {
       draft.folder = std::make_unique<job::RunFolder>(std::move(*folder));
-    } else if (folder.error().kind != ErrorKind::overloaded || !own_launcher().keeps_processes()) {
+    } else if (folder.error().kind != ErrorKind::overloaded ||
+               !hosts::own_launcher().keeps_processes()) {
       return fail(folder.error());
     } else if (draft.stop.stop_requested()) {
       return fail(ErrorKind::aborted, "asked to stop");
@@ -188,7 +190,7 @@ Result<void> prepare_data(Draft& draft) {
   job::Config& config = draft.config;
   if (job::is_script(config)) {
     if (draft.hosts.container) return {};
-    TESON_TRY(const auto python, model_python(config));
+    TESON_TRY(const auto python, hosts::model_python(config));
     if (!is_checking() && !job::serves_calls(config))
       console::tell("python: {}\n", python.string());
     return {};
@@ -329,4 +331,4 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
   return std::make_unique<const ResolvedJob>(std::move(static_cast<ResolvedJob&>(draft)));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -17,7 +17,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/plan/pass_memory.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What a job is resolved for, which decides how many of the steps are taken.
 enum class Purpose : std::uint8_t {
@@ -50,7 +50,7 @@ struct DescribedModel {
 struct ResolvedJob {
   job::Config config;
   bool is_resumed = false;
-  HostsWanted hosts{};
+  hosts::HostsWanted hosts{};
   job::RunFolderOptions folder_options{};
   /// Empty for `train` and `debug`, whose folder holds it.
   Pretrained pretrained{};
@@ -75,4 +75,4 @@ Result<std::unique_ptr<const ResolvedJob>> resolve_job(job::Config given,
 /// Makes `config` that of one worker which keeps all its files in `folder`, for --debug.
 void make_one_worker(job::Config& config, const std::filesystem::path& folder);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/base/random.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The train.seed of a launched script whose user has given none.
 inline constexpr std::uint64_t unseeded = std::numeric_limits<std::int64_t>::max();
@@ -20,4 +20,4 @@ inline void choose_seed(job::Config& config, const std::optional<job::Config>& b
   config.train.seed = before ? before->train.seed : entropy64() >> unused_bits;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

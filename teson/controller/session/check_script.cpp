@@ -23,7 +23,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::int64_t default_steps = 8;
@@ -35,8 +35,8 @@ Result<std::int64_t> run_up_to(job::Config config, const SessionOptions& options
                                std::int64_t step) {
   config.train.steps = step;
   console::tell("check: up to step {}\n", step);
-  TESON_TRY(const ExitStatus status, run_session(config, options));
-  if (status != ExitStatus::done) return fail(ErrorKind::aborted, "asked to stop");
+  TESON_TRY(const hosts::ExitStatus status, run_session(config, options));
+  if (status != hosts::ExitStatus::done) return fail(ErrorKind::aborted, "asked to stop");
   TESON_TRY(const auto summary, job::read_summary(job::RunPaths{config.run.dir}.summary()));
   return summary.steps;
 }
@@ -65,10 +65,10 @@ Result<std::string> first_difference(const job::RunPaths& plain, const job::RunP
 
 // Runs the script without Tesón, and returns how that differs from the finished run `plain`.
 Result<std::string> compare_with_python(const job::Config& plain) {
-  TESON_TRY(const auto python, model_python(plain));
+  TESON_TRY(const auto python, hosts::model_python(plain));
   auto words = data::python_command("teson.launch.command", python);
   words.push_back(plain.run.dir);
-  std::string verdict = output_of(words).value_or("");
+  std::string verdict = hosts::output_of(words).value_or("");
   if (verdict.empty()) verdict = "was not compared, since the script fails or ends early there";
   console::tell("check: plain python {}\n", verdict);
   return verdict;
@@ -159,7 +159,7 @@ void remove_created_files(const std::filesystem::path& folder) {
 
 }  // namespace
 
-Result<ExitStatus> check_script(const job::Config& config, SessionOptions options) {
+Result<hosts::ExitStatus> check_script(const job::Config& config, SessionOptions options) {
   std::error_code code;
   std::string folder = std::filesystem::absolute(job::run_dir(config)).lexically_normal().string();
   if (folder.ends_with('/')) folder.pop_back();
@@ -175,10 +175,11 @@ Result<ExitStatus> check_script(const job::Config& config, SessionOptions option
   choose_seed(seeded, std::nullopt);
   const auto compared = compare_runs(seeded, options, folder);
   remove_created_files(folder);
-  if (!compared && compared.error().kind == ErrorKind::aborted) return ExitStatus::interrupted;
+  if (!compared && compared.error().kind == ErrorKind::aborted)
+    return hosts::ExitStatus::interrupted;
   TESON_TRY_VOID(compared);
   std::filesystem::remove_all(folder, code);
-  return ExitStatus::done;
+  return hosts::ExitStatus::done;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

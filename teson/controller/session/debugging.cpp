@@ -25,7 +25,7 @@
 #include "teson/hosts/worker_program.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -82,7 +82,7 @@ Result<void> fill_debug_folder(const job::Config& config, const SessionOptions& 
 
 Result<void> exec_python(const fs::path& folder) {
   TESON_TRY(const auto config, job::load_config(job::RunPaths{folder}.config()));
-  TESON_TRY(const auto python, worker_program(config));
+  TESON_TRY(const auto python, hosts::worker_program(config));
   for (const auto& [name, value] : python.environment)
     ::setenv(name.c_str(), value.c_str(), 1);  // NOLINT(concurrency-mt-unsafe): there is one thread
   sigset_t none;
@@ -123,4 +123,4 @@ Error exec_debugging(const fs::path& folder) {
   return error;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

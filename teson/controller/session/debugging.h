@@ -7,7 +7,7 @@
 #include "teson/controller/session/session.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// A new one under TMPDIR, by its absolute path. The caller removes it.
 Result<std::filesystem::path> make_temporary_folder(const std::string& prefix);
@@ -22,4 +22,4 @@ Result<std::filesystem::path> prepare_debugging(const job::Config& config,
 /// Replaces this process by the Python that trains in such a folder. Returns only if that fails.
 Error exec_debugging(const std::filesystem::path& folder);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

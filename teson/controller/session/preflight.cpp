@@ -11,7 +11,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/quorum/deal.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 /// Weights and the two moments of AdamW, in fp32.
@@ -128,4 +128,4 @@ std::vector<std::string> preflight_warnings(const job::Config& config) {
   return warnings;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -32,7 +32,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/net/certificates.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -41,7 +41,7 @@ constexpr int requeues_max = 100;
 
 // A signal before the workers run ends the preparation; later ones are the controller's.
 struct SignalTarget {
-  EventQueue queue;
+  hosts::EventQueue queue;
   std::stop_source preparation;
   Controller* controller = nullptr;  // queue's thread only
   std::optional<Lease> lease;        // which guards the queue
@@ -62,7 +62,7 @@ Result<std::optional<job::StepRange>> choose_profile(const job::Config& config,
 
 void remove_session_files(const job::RunPaths& paths) {
   std::error_code code;  // The script may have changed since an earlier session sent it.
-  std::filesystem::remove_all(paths.dir / script_copy_folder, code);
+  std::filesystem::remove_all(paths.dir / hosts::script_copy_folder, code);
   std::filesystem::remove_all(paths.session_notes(), code);
   if (!job::has_begun(paths)) std::filesystem::remove_all(paths.dir / "notes", code);
 }
@@ -81,14 +81,15 @@ void record_start(const ResolvedJob& resolved, RunJournal& journal) {
 
 Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, RunJournal& journal,
                         std::optional<Lease>& lease) {
-  const HostsWanted& hosts = job.hosts;
+  const hosts::HostsWanted& hosts = job.hosts;
   if (hosts.is_takeover)
     journal.warning(job::Topic::cost,
                     fmt::format("the controller was lost; '{}' takes over", host_name()));
   // Only agents that this session has not started outlive it.
   if (lease || hosts.listen.empty() || !hosts.names.empty() || hosts.from_here) return {};
   if (hosts.are_borrowed) return {};  // a successor would have no program to serve
-  if (const std::string warning = own_launcher().release_warning(hosts.count); !warning.empty())
+  if (const std::string warning = hosts::own_launcher().release_warning(hosts.count);
+      !warning.empty())
     journal.warning(job::Topic::cost, warning);
   const std::string command = successor_command(job.config, options, hosts.count);
   TESON_TRY(const auto file,
@@ -101,12 +102,12 @@ Result<void> hold_lease(const ResolvedJob& job, const SessionOptions& options, R
 // fused kernels have failed their check.
 enum class Sequel : std::uint8_t { none, requeue, unfused };
 
-Result<ExitStatus> train(const job::Config& given, const SessionOptions& options,
-                         SignalTarget& target, std::optional<Instant> time_limit, Sequel& sequel,
-                         std::optional<RunMonitor>& monitor) {
+Result<hosts::ExitStatus> train(const job::Config& given, const SessionOptions& options,
+                                SignalTarget& target, std::optional<Instant> time_limit,
+                                Sequel& sequel, std::optional<RunMonitor>& monitor) {
   const std::stop_token stop = target.preparation.get_token();
   if (options.dry_run) return print_dry_run(given, options, stop);
-  if (const Launcher* launcher = submits_to(options.hosts)) {
+  if (const hosts::Launcher* launcher = hosts::submits_to(options.hosts)) {
     TESON_TRY(const auto status, train_as_batch_job(*launcher, given, options, stop));
     if (status) return *status;
   }
@@ -114,7 +115,7 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   monitor.emplace(given, options.monitor);  // only now, since a SLURM job has its own
   TESON_TRY(const auto resolved, resolve_job(given, {Purpose::train, options, stop}));
   const job::Config& config = resolved->config;
-  const HostsWanted& hosts = resolved->hosts;
+  const hosts::HostsWanted& hosts = resolved->hosts;
   job::RunFolder& folder = *resolved->folder;
   TESON_TRY(const auto faults, job::parse_faults(options.faults));
   TESON_TRY(auto journal, RunJournal::open(folder.paths(), config, faults));
@@ -129,19 +130,19 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   TESON_TRY(const auto profiled, choose_profile(config, options));
   if (const auto summary = finished_before(config, folder)) {
     tell_finished(config, folder.paths(), *summary, faults);
-    return ExitStatus::done;
+    return hosts::ExitStatus::done;
   }
 
   record_start(*resolved, *journal);
-  if (const auto warning = hosts.count == 0 ? check_only_host(hosts.deep_check, stop) : "";
+  if (const auto warning = hosts.count == 0 ? hosts::check_only_host(hosts.deep_check, stop) : "";
       !warning.empty())
     journal->warning(job::Topic::as_under_torchrun, warning);
   TESON_TRY_VOID(hold_lease(*resolved, options, *journal, target.lease));
   job::RunEnd end;
   bool time_is_over = false;
   {
-    const auto scheduler = hosts.from_here ? batch_launcher()->job_of_agents(hosts)
-                                           : own_launcher().own_job(folder.paths());
+    const auto scheduler = hosts.from_here ? hosts::batch_launcher()->job_of_agents(hosts)
+                                           : hosts::own_launcher().own_job(folder.paths());
     Controller controller(config, folder, faults, hosts, *journal, target.queue,
                           {.scheduler = scheduler.get(),
                            .open_supervisor = options.open_supervisor,
@@ -160,36 +161,36 @@ Result<ExitStatus> train(const job::Config& given, const SessionOptions& options
   target.lease.reset();
   // Agents that this session did not start have ended with it, and would not come back.
   const bool can_repeat =
-      hosts.count == 0 || !hosts.names.empty() || hosts.from_here || uses_allocation(hosts);
+      hosts.count == 0 || !hosts.names.empty() || hosts.from_here || hosts::uses_allocation(hosts);
   if (const std::size_t advice = end.reason.find(job::fused_kernels_advice);
       advice != std::string::npos && can_repeat && !given.train.fused_kernels &&
       !job::has_begun(folder.paths())) {
     journal->warning(job::Topic::cost, end.reason.substr(0, advice) +
                                            "this run uses libtorch's kernels, which are slower");
     sequel = Sequel::unfused;
-    return ExitStatus::interrupted;
+    return hosts::ExitStatus::interrupted;
   }
   return finish_session(config, folder.paths(), *journal, end, time_is_over);
 }
 
 // With --from-here there is no batch script to requeue the job, so this process does.
-Result<ExitStatus> train_through_requeues(job::Config config, SessionOptions options,
-                                          SignalTarget& target) {
+Result<hosts::ExitStatus> train_through_requeues(job::Config config, SessionOptions options,
+                                                 SignalTarget& target) {
   const auto time_limit = options.time ? std::optional(now() + *options.time) : std::nullopt;
   for (int requeues = 0;; ++requeues) {
     Sequel sequel = Sequel::none;
     std::optional<RunMonitor> monitor;
     auto ended = train(config, options, target, time_limit, sequel, monitor);
-    if (monitor) monitor->close(ended.map([](ExitStatus) {}));
+    if (monitor) monitor->close(ended.map([](hosts::ExitStatus) {}));
     const bool repeats =
         sequel == Sequel::unfused || (sequel == Sequel::requeue && options.hosts.from_here);
-    if (!repeats || ended != ExitStatus::interrupted || target.preparation.stop_requested() ||
-        requeues == requeues_max)
+    if (!repeats || ended != hosts::ExitStatus::interrupted ||
+        target.preparation.stop_requested() || requeues == requeues_max)
       return ended;
     target.queue.clear();  // what is left there refers to the last controller
     if (sequel == Sequel::unfused) config.train.fused_kernels = false;
     if (sequel == Sequel::requeue)
-      console::tell("teson: asking {} for a new allocation\n", batch_launcher()->name());
+      console::tell("teson: asking {} for a new allocation\n", hosts::batch_launcher()->name());
     // Until the run has begun, the nodes may still offer an earlier one.
     const bool was_anew = std::exchange(options.start_anew, false) || options.hosts.start_anew;
     options.hosts.start_anew = was_anew && !job::has_begun({job::run_dir(config)});
@@ -204,8 +205,8 @@ std::uintmax_t bytes_of(const std::filesystem::path& file) {
 
 // A job whose time runs out before its first step would do the same after every requeue.
 Result<void> refuse_short_time_limit(const job::RunPaths& paths) {
-  const auto scheduler = own_launcher().own_job(paths);
-  if (!scheduler || scheduler->renewal() != Scheduler::Renewal::requeue) return {};
+  const auto scheduler = hosts::own_launcher().own_job(paths);
+  if (!scheduler || scheduler->renewal() != hosts::Scheduler::Renewal::requeue) return {};
   if (!scheduler->is_at_time_limit()) return {};
   return fail(
       ErrorKind::invalid,
@@ -216,7 +217,7 @@ Result<void> refuse_short_time_limit(const job::RunPaths& paths) {
 
 }  // namespace
 
-Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& given) {
+Result<hosts::ExitStatus> run_session(const job::Config& config, const SessionOptions& given) {
   SessionOptions options = given;
   const auto claimed = take_variable(lease_variable);
   TESON_TRY(const auto tls, net::Tls::from_environment());
@@ -249,15 +250,15 @@ Result<ExitStatus> run_session(const job::Config& config, const SessionOptions& 
   auto ended = options.on ? train_in_cluster(config, options, target.preparation.get_token())
                           : train_through_requeues(config, options, target);
   // A signal before the workers run.
-  if (!ended && ended.error().kind == ErrorKind::aborted) ended = ExitStatus::interrupted;
+  if (!ended && ended.error().kind == ErrorKind::aborted) ended = hosts::ExitStatus::interrupted;
   if (target.has_lost_host)
-    own_launcher().release_orphaned_job(ended != ExitStatus::done &&
-                                        !target.preparation.stop_requested());
+    hosts::own_launcher().release_orphaned_job(ended != hosts::ExitStatus::done &&
+                                               !target.preparation.stop_requested());
   const auto bytes = bytes_of(paths.metrics());
-  if (ended == ExitStatus::interrupted && target.preparation.stop_requested() &&
+  if (ended == hosts::ExitStatus::interrupted && target.preparation.stop_requested() &&
       (bytes == recorded_bytes || bytes == 0))
     TESON_TRY_VOID(refuse_short_time_limit(paths));
   return ended;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

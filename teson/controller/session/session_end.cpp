@@ -16,7 +16,7 @@
 #include "teson/job/serves_calls.h"
 #include "teson/report/page.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // A few lines of what the model has learnt.
@@ -24,14 +24,14 @@ void show_sample(const job::Config& config, const job::RunPaths& paths) {
   if (config.train.generate_tokens == 0) return;
   fmt::print("\nthe model continues \"{}\":\n\n", console::printable(config.train.generate_prompt));
   std::fflush(stdout);
-  const auto ended =
-      worker_command({"generate", job::checkpoint_dir(config).string(),
-                      config.train.generate_prompt, fmt::format("{}", config.train.generate_tokens),
-                      "0.8", "0.95", "0", "1", "text", config.data.prepared})
-          .and_then(run_child);
+  const auto ended = hosts::worker_command({"generate", job::checkpoint_dir(config).string(),
+                                            config.train.generate_prompt,
+                                            fmt::format("{}", config.train.generate_tokens), "0.8",
+                                            "0.95", "0", "1", "text", config.data.prepared})
+                         .and_then(hosts::run_child);
   if (!ended) console::tell_message(ended.error().message);
-  fmt::print("\nmore of it: {} generate {} --prompt \"…\"\n", (program_folder() / "teson").string(),
-             paths.dir.string());
+  fmt::print("\nmore of it: {} generate {} --prompt \"…\"\n",
+             (hosts::program_folder() / "teson").string(), paths.dir.string());
 }
 
 // The page is a help to look at the run, and no part of it.
@@ -42,11 +42,11 @@ void make_report(const job::RunPaths& paths, std::int64_t steps, std::int64_t st
   if (furthest > steps_read_anyway + steps_read_per_new_step * (furthest - steps_before)) {
     std::error_code code;
     std::filesystem::remove(paths.report(), code);
-    fmt::print("for a report: teson report {}\n", shell_command({paths.dir.string()}));
+    fmt::print("for a report: teson report {}\n", hosts::shell_command({paths.dir.string()}));
     return (void)std::fflush(stdout);
   }
   const auto written =
-      report::make_page({paths.dir}, shell_command).and_then([&](const std::string& page) {
+      report::make_page({paths.dir}, hosts::shell_command).and_then([&](const std::string& page) {
         return write_file_atomic(paths.report(), page);
       });
   if (!written) return console::tell_message(written.error().in("the report").message);
@@ -113,8 +113,9 @@ void tell_finished(const job::Config& config, const job::RunPaths& paths,
   show_sample(config, paths);
 }
 
-Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths& paths,
-                                  RunJournal& journal, const job::RunEnd& end, bool time_is_over) {
+Result<hosts::ExitStatus> finish_session(const job::Config& config, const job::RunPaths& paths,
+                                         RunJournal& journal, const job::RunEnd& end,
+                                         bool time_is_over) {
   job::Summary summary;
   const auto written = journal.finish(end, summary);
   // As under torchrun, standard output has only what the ranks print.
@@ -131,8 +132,8 @@ Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths
   if (end.kind == job::EndKind::failed)
     return fail(end.users_mistake ? ErrorKind::invalid : ErrorKind::failed, end.reason);
   const bool is_at_limit = time_is_over || is_at_step_limit(config, end.step);
-  if (end.kind == job::EndKind::stopped && !is_at_limit) return ExitStatus::interrupted;
-  return ExitStatus::done;
+  if (end.kind == job::EndKind::stopped && !is_at_limit) return hosts::ExitStatus::interrupted;
+  return hosts::ExitStatus::done;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// A script does not complete at train.steps, as other jobs do: it only stops there.
 bool is_at_step_limit(const job::Config& config, std::int64_t step);
@@ -25,7 +25,8 @@ void tell_finished(const job::Config& config, const job::RunPaths& paths,
                    const job::Summary& summary, const job::FaultPlan& faults);
 
 /// Writes and prints the summary and the report. Returns the command's status, or the run's error.
-Result<ExitStatus> finish_session(const job::Config& config, const job::RunPaths& paths,
-                                  RunJournal& journal, const job::RunEnd& end, bool time_is_over);
+Result<hosts::ExitStatus> finish_session(const job::Config& config, const job::RunPaths& paths,
+                                         RunJournal& journal, const job::RunEnd& end,
+                                         bool time_is_over);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

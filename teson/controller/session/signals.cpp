@@ -7,7 +7,7 @@
 
 #include "teson/job/run_signals.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 Signals::Signals(std::function<void(int)> taken, bool takes_quit) {
   sigset_t signals = job::heeded_signals();
@@ -26,4 +26,4 @@ Signals::~Signals() {
   thread_.join();
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

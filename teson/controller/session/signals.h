@@ -4,7 +4,7 @@
 #include <functional>
 #include <thread>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Takes the signals of a run (job/run_signals.h; SIGHUP unless it is ignored) on a thread of its
 /// own, so that what they cause is ordinary code. Make it before any other thread: the signals are
@@ -22,4 +22,4 @@ class Signals {
   std::thread thread_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

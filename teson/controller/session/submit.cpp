@@ -24,19 +24,19 @@
 #include "teson/job/model_kind.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 using namespace std::chrono_literals;
 
 namespace {
 
-Submission batch_submission(const ResolvedJob& resolved, const SessionOptions& options) {
+hosts::Submission batch_submission(const ResolvedJob& resolved, const SessionOptions& options) {
   const job::Config& config = resolved.config;
-  Submission submission{.hosts = resolved.hosts,
-                        .config = config,
-                        .words = words_for_job(options, config),
-                        .grace = expected_grace(config)};
-  if (!options.start_anew && resolved.hosts.health == HealthMode::act)
+  hosts::Submission submission{.hosts = resolved.hosts,
+                               .config = config,
+                               .words = words_for_job(options, config),
+                               .grace = expected_grace(config)};
+  if (!options.start_anew && resolved.hosts.health == hosts::HealthMode::act)
     submission.excluded = BadHosts({config.run.dir}).names();
   return submission;
 }
@@ -57,8 +57,8 @@ Result<void> prepare_ahead(const job::Config& config, const Pretrained& pretrain
 }
 
 // What is to run, as opposed to where. That suffices to find the run's job.
-Submission workload(const job::Config& given, const SessionOptions& options) {
-  const auto code = script_files(given);
+hosts::Submission workload(const job::Config& given, const SessionOptions& options) {
+  const auto code = hosts::script_files(given);
   if (!code) console::tell_message(code.error().message);
   std::uint64_t digest = hash64(given.run.dir, hash64(given.checkpoint.dir));
   // Defaults are left out, so that a release with further keys can attach.
@@ -66,15 +66,15 @@ Submission workload(const job::Config& given, const SessionOptions& options) {
     if (key.scope == job::KeyScope::identity && key.read(given) != key.read({}))
       digest = hash64(key.name + job::toml_value(key.read(given)), digest);
   }
-  Submission submission{
-      .hosts = options.hosts, .config = given, .code = code.value_or(ScriptFiles())};
+  hosts::Submission submission{
+      .hosts = options.hosts, .config = given, .code = code.value_or(hosts::ScriptFiles())};
   for (const auto& [path, text] : submission.code)
     digest = hash64(path + text, digest);
   submission.digest = digest;
   return submission;
 }
 
-Result<void> complete_workload(Submission& submission, const SessionOptions& options,
+Result<void> complete_workload(hosts::Submission& submission, const SessionOptions& options,
                                const std::stop_token& stop) {
   using enum job::DeviceKind;
   TESON_TRY(const auto resolved, resolve_job(submission.config, {Purpose::dry_run, options, stop}));
@@ -97,41 +97,41 @@ Result<void> complete_workload(Submission& submission, const SessionOptions& opt
   return {};
 }
 
-std::string attach_advice(const SubmittedJob& job) {
+std::string attach_advice(const hosts::SubmittedJob& job) {
   return fmt::format("{}. Ctrl-C leaves it alone; the same command shows it again, {} ends it",
                      job.title(), job.cancel_command());
 }
 
 }  // namespace
 
-Result<ExitStatus> print_dry_run(const job::Config& given, const SessionOptions& options,
-                                 const std::stop_token& stop) {
+Result<hosts::ExitStatus> print_dry_run(const job::Config& given, const SessionOptions& options,
+                                        const std::stop_token& stop) {
   TESON_TRY(const auto resolved, resolve_job(given, {Purpose::dry_run, options, stop}));
   const job::Config& config = resolved->config;
-  const HostsWanted& hosts = resolved->hosts;
-  if (const Launcher* launcher = submits_to(hosts)) {
+  const hosts::HostsWanted& hosts = resolved->hosts;
+  if (const hosts::Launcher* launcher = hosts::submits_to(hosts)) {
     TESON_TRY(const auto text, launcher->describe(batch_submission(*resolved, options)));
     fmt::print("{}", text);
-    return ExitStatus::done;
+    return hosts::ExitStatus::done;
   }
   fmt::print("# {} of {} on {}\n", counted(config.cluster.replicas, "replica"),
              counted(config.cluster.workers_per_replica(), "worker"),
              hosts.count > 0 ? fmt::format("{} nodes", hosts.count) : "this host");
-  if (hosts.count == 0) return ExitStatus::done;
-  TESON_TRY_VOID(listen_address(hosts));
+  if (hosts.count == 0) return hosts::ExitStatus::done;
+  TESON_TRY_VOID(hosts::listen_address(hosts));
   const job::RunPaths paths{config.run.dir};
-  for (const AgentCommand& command :
-       agent_commands(hosts, paths, config.run.name, "", program_folder(), BadHosts(paths).names()))
-    fmt::print("{}\n", shell_command(command.words));
-  return ExitStatus::done;
+  for (const hosts::AgentCommand& command : hosts::agent_commands(
+           hosts, paths, config.run.name, "", hosts::program_folder(), BadHosts(paths).names()))
+    fmt::print("{}\n", hosts::shell_command(command.words));
+  return hosts::ExitStatus::done;
 }
 
-Result<std::optional<ExitStatus>> train_as_batch_job(const Launcher& launcher,
-                                                     const job::Config& given,
-                                                     const SessionOptions& options,
-                                                     const std::stop_token& stop) {
+Result<std::optional<hosts::ExitStatus>> train_as_batch_job(const hosts::Launcher& launcher,
+                                                            const job::Config& given,
+                                                            const SessionOptions& options,
+                                                            const std::stop_token& stop) {
   const job::RunPaths paths{std::filesystem::absolute(job::run_dir(given))};
-  Submission sought{.hosts = options.hosts, .config = given};
+  hosts::Submission sought{.hosts = options.hosts, .config = given};
   sought.config.run.dir = paths.dir;
   TESON_TRY(auto job, launcher.find(sought));
   if (job && options.start_anew) {
@@ -157,30 +157,31 @@ Result<std::optional<ExitStatus>> train_as_batch_job(const Launcher& launcher,
     TESON_TRY(job, launcher.submit(batch_submission(*resolved, options)));
   }
   console::tell("run:    '{}', {}\n", paths.dir.string(), attach_advice(*job));
-  if (const auto followed = job->follow(stop); !followed) return ExitStatus::interrupted;
+  if (const auto followed = job->follow(stop); !followed) return hosts::ExitStatus::interrupted;
   if (!file_exists(paths.summary())) {
     return fail(ErrorKind::failed, "{} ended before it trained; its output is above", job->title());
   }
   TESON_TRY(const auto summary, job::read_summary(paths.summary()));
   const bool in_time = (options.time || is_at_step_limit(given, summary.steps)) &&
                        summary.status == job::to_string(job::EndKind::stopped);
-  return in_time || summary.status == job::to_string(job::EndKind::completed) ? ExitStatus::done
-                                                                              : ExitStatus::failed;
+  return in_time || summary.status == job::to_string(job::EndKind::completed)
+             ? hosts::ExitStatus::done
+             : hosts::ExitStatus::failed;
 }
 
-Result<ExitStatus> train_in_cluster(const job::Config& given, const SessionOptions& options,
-                                    const std::stop_token& stop) {
+Result<hosts::ExitStatus> train_in_cluster(const job::Config& given, const SessionOptions& options,
+                                           const std::stop_token& stop) {
   if (options.start_anew) {
     return fail(ErrorKind::invalid,
                 "--start-anew: each new life of the run's first pod would start anew; name another "
                 "folder instead (--run-dir)");
   }
-  Submission submission = workload(given, options);
+  hosts::Submission submission = workload(given, options);
   if (options.dry_run) {
     TESON_TRY_VOID(complete_workload(submission, options, stop));
     TESON_TRY(const auto text, options.on->describe(submission));
     fmt::print("{}", text);
-    return ExitStatus::done;
+    return hosts::ExitStatus::done;
   }
   TESON_TRY(auto job, options.on->find(submission));
   if (job && options.rewind)
@@ -191,7 +192,7 @@ Result<ExitStatus> train_in_cluster(const job::Config& given, const SessionOptio
   }
   console::tell("run:    {}\n", attach_advice(*job));
   TESON_TRY_VOID(job->follow(stop));
-  return ExitStatus::done;
+  return hosts::ExitStatus::done;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

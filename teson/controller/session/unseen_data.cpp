@@ -13,7 +13,7 @@
 #include "teson/base/url.h"
 #include "teson/job/corpus_parts.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // A source may be a pattern, or the prefix of Megatron's two files.
@@ -56,4 +56,4 @@ std::optional<std::string> unseen_data(const job::Config& config) {
   return fmt::format("'{}' (data.prepared)", data.prepared);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

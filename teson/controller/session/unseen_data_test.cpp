@@ -7,7 +7,7 @@
 
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(UnseenData, is_what_no_file_pattern_or_prefix_names) {
@@ -28,4 +28,4 @@ TEST(UnseenData, is_what_no_file_pattern_or_prefix_names) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -23,7 +23,7 @@
 #include "teson/job/records.h"
 #include "teson/job/serves_calls.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -163,4 +163,4 @@ bool is_at_origin(const job::RunPaths& paths) {
   return records && (records->empty() || records->back().step <= origin->step);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -14,7 +14,7 @@ namespace teson::data {
 class PreparedCorpus;
 }
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Begins one branch (job/origin.h), and only reads its origin. A branch has begun once it has its
 /// checkpoint, so the same command completes what a killed one has left.
@@ -50,4 +50,4 @@ class Branch {
 /// Whether the run is a branch that has taken no step of its own.
 bool is_at_origin(const job::RunPaths& paths);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -18,7 +18,7 @@
 #include "teson/job/model_kind.h"
 #include "teson/weights/base_model.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -32,7 +32,7 @@ constexpr std::uint64_t small_file_bytes = 1 << 20;
 }  // namespace
 
 FolderCopies::FolderCopies(const job::RunPaths& paths, const job::Config& config, bool adopts,
-                           KeptRounding keeps, int machines, Say say)
+                           hosts::KeptRounding keeps, int machines, Say say)
     : paths_(paths),
       config_(config),
       adopts_(adopts),
@@ -53,9 +53,9 @@ FolderCopies::~FolderCopies() {
 
 void FolderCopies::add(const actor::Host& host) {
   queue_.post([this, host] {
-    machines_.push_back(
-        {.host = host,
-         .files = std::make_unique<FarFiles>(host.spawn<HostFiles>("files").within(copy_max))});
+    machines_.push_back({.host = host,
+                         .files = std::make_unique<hosts::FarFiles>(
+                             host.spawn<hosts::HostFiles>("files").within(copy_max))});
   });
 }
 
@@ -118,7 +118,7 @@ Result<void> FolderCopies::make_ready(Machine& machine) {
   if (job::is_script(config_)) TESON_TRY_VOID(send_script(*machine.files));
   // What earlier sessions have written is here, or lost.
   TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
-  for (const FileEntry& log : logs)
+  for (const hosts::FileEntry& log : logs)
     machine.logs_seen[log.path] = log.bytes;
   return {};
 }
@@ -201,12 +201,12 @@ Result<void> FolderCopies::keep_rounding(const fs::path& checkpoint) const {
   return write_file_atomic(paths_.config(), job::to_toml(config));
 }
 
-Result<std::vector<checkpoint::Entry>> FolderCopies::checkpoints_of(HostFiles& files) const {
+Result<std::vector<checkpoint::Entry>> FolderCopies::checkpoints_of(hosts::HostFiles& files) const {
   const fs::path root = job::checkpoint_dir(config_);
   if (is_url(root)) return {};  // every machine reaches those itself
   TESON_TRY(const auto entries, files.list(root));
   std::vector<checkpoint::Entry> found;
-  for (const FileEntry& entry : entries) {
+  for (const hosts::FileEntry& entry : entries) {
     const fs::path path = entry.path;
     const auto id = checkpoint::parse_folder_name(path.filename().string());
     if (entry.is_folder && id && path.parent_path() == root) found.push_back({*id, path});
@@ -232,7 +232,7 @@ Result<void> FolderCopies::find_newest(Machine& machine) {
 
 Result<void> FolderCopies::send(Machine& machine,
                                 const std::function<Result<void>()>& approve_checkpoint) {
-  HostFiles& far = *machine.files;
+  hosts::HostFiles& far = *machine.files;
   const fs::path checkpoints = job::checkpoint_dir(config_);
   for (const fs::path& folder : {paths_.dir, paths_.logs(), paths_.faults(), checkpoints})
     if (!is_url(folder)) TESON_TRY_VOID(far.make_folder(folder));
@@ -262,13 +262,13 @@ Result<void> FolderCopies::send(Machine& machine,
   return {};
 }
 
-Result<void> FolderCopies::send_script(HostFiles& far) {
-  const fs::path folder = paths_.dir / script_copy_folder;
+Result<void> FolderCopies::send_script(hosts::HostFiles& far) {
+  const fs::path folder = paths_.dir / hosts::script_copy_folder;
   if (!has_read_script_) {
-    const auto files = script_files(config_);
+    const auto files = hosts::script_files(config_);
     if (!files) say_(files.error().message);
     TESON_TRY_VOID(own_.make_folder(folder));
-    for (const auto& [name, text] : files.value_or(ScriptFiles()))
+    for (const auto& [name, text] : files.value_or(hosts::ScriptFiles()))
       TESON_TRY_VOID(own_.write(folder / name, 0, text, 0600));
     has_read_script_ = true;
   }
@@ -339,7 +339,7 @@ Result<void> FolderCopies::remove_older(Machine& machine, const fs::path& checkp
 Result<void> FolderCopies::bring_logs(Machine& machine) {
   if (!machine.files || !machine.is_ready) return {};
   TESON_TRY(const auto logs, machine.files->list(paths_.logs()));
-  for (const FileEntry& log : logs) {
+  for (const hosts::FileEntry& log : logs) {
     std::uint64_t& seen = machine.logs_seen[log.path];
     if (log.is_folder || log.bytes <= seen) continue;
     TESON_TRY(const Fd file, open_file(log.path, O_WRONLY | O_CREAT | O_APPEND));
@@ -353,4 +353,4 @@ Result<void> FolderCopies::bring_logs(Machine& machine) {
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -21,7 +21,7 @@
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The run's folder on machines that do not share it, through their agents. What workers read is
 /// sent there before any is started; checkpoints and logs that they write are brought here, so that
@@ -36,7 +36,7 @@ class FolderCopies {
   /// in the folder's configuration. `machines`: how many will train. `say`: a line for people; on a
   /// thread of this object. The configuration outlives it.
   FolderCopies(const job::RunPaths& paths, const job::Config& config, bool adopts,
-               KeptRounding keeps, int machines, Say say);
+               hosts::KeptRounding keeps, int machines, Say say);
   /// Waits until what was to be brought is here.
   ~FolderCopies();
   FolderCopies(const FolderCopies&) = delete;
@@ -62,7 +62,7 @@ class FolderCopies {
   /// One that has joined. Without `files`: it shares the folder.
   struct Machine {
     actor::Host host;
-    std::unique_ptr<HostFiles> files;
+    std::unique_ptr<hosts::HostFiles> files;
     bool is_ready = false;
     Instant try_at{};     ///< until it is ready
     std::string problem;  ///< that was told
@@ -79,9 +79,9 @@ class FolderCopies {
   Result<bool> has_same_run(Machine& machine) const;
   Result<void> keep_rounding(const std::filesystem::path& checkpoint) const;
   /// Newest first.
-  Result<std::vector<checkpoint::Entry>> checkpoints_of(HostFiles& files) const;
+  Result<std::vector<checkpoint::Entry>> checkpoints_of(hosts::HostFiles& files) const;
   Result<void> send(Machine& machine, const std::function<Result<void>()>& approve_checkpoint = {});
-  Result<void> send_script(HostFiles& far);
+  Result<void> send_script(hosts::HostFiles& far);
   Result<void> bring(const std::filesystem::path& checkpoint);
   Result<void> give_away(const std::filesystem::path& checkpoint);
   /// Those beyond checkpoint.keep that are older than this one.
@@ -91,17 +91,17 @@ class FolderCopies {
   const job::RunPaths paths_;
   const job::Config& config_;
   const bool adopts_;
-  const KeptRounding keeps_;
+  const hosts::KeptRounding keeps_;
   const int machines_wanted_;
   const Say say_;
-  OwnFiles own_;
+  hosts::OwnFiles own_;
   std::list<Machine> machines_;
   std::atomic<Duration> copy_time_{};
   bool has_read_script_ = false;  ///< once, so that all hosts get the same
   bool has_begun_ = false, has_verified_ = false;
   bool ending_ = false;
-  EventQueue queue_;
+  hosts::EventQueue queue_;
   Thread thread_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -23,7 +23,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -177,4 +177,4 @@ Result<void> keep_checkpoint(const fs::path& checkpoint, const fs::path& folder)
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

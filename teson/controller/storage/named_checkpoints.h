@@ -7,7 +7,7 @@
 #include "teson/checkpoint/checkpoint.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// A checkpoint that the user has named on a command line.
 struct FoundCheckpoint {
@@ -28,4 +28,4 @@ std::filesystem::path folder_of_name(const std::filesystem::path& run, const std
 Result<void> keep_checkpoint(const std::filesystem::path& checkpoint,
                              const std::filesystem::path& folder);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -16,7 +16,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/serves_calls.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -157,4 +157,4 @@ std::string pass_over(const checkpoint::Store& store, const checkpoint::Skipped&
       aside ? "it is kept as '" + aside->filename().string() + "'" : aside.error().message);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/controller/telemetry/run_journal.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The recorded configuration of the run that this session continues, if that has begun.
 std::optional<job::Config> resumed_config(const job::Config& config, bool start_anew);
@@ -47,4 +47,4 @@ Result<void> set_aside_after(const job::Config& config, std::int64_t step);
 /// Returns the warning.
 std::string pass_over(const checkpoint::Store& store, const checkpoint::Skipped& damaged);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -25,7 +25,7 @@
 #include "teson/job/records.h"
 #include "teson/job/skipped_batches.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -310,4 +310,4 @@ Result<void> rewind_run(const job::Config& config, const Rewind& rewind,
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

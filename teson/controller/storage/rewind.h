@@ -10,7 +10,7 @@
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// The argument of --rewind.
 struct Rewind {
@@ -50,4 +50,4 @@ job::Config with_amendments_of(const job::Config& other, job::Config config);
 /// `invalid` if a rewind of the run has begun and not ended.
 Result<void> refuse_unfinished_rewind(const job::Config& config);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -9,7 +9,7 @@
 #include "teson/hosts/launchers/launchers.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 RunMirror::RunMirror(const job::Config& config, std::stop_token stop)
     : url_(config.checkpoint.dir),
@@ -33,7 +33,7 @@ Result<void> RunMirror::open(bool anew) {
     helper_.emplace("").stop_with(stop_, std::chrono::seconds(5));
   }
   // The pod that this one takes the place of may live on for a while.
-  const bool waits = own_launcher().keeps_processes();
+  const bool waits = hosts::own_launcher().keeps_processes();
   const auto opened = ask("open_mirror", {{"folder", folder_}, {"anew", anew}, {"waits", waits}});
   return opened ? Result<void>() : fail(opened.error().in("checkpoint.dir"));
 }
@@ -78,4 +78,4 @@ void RunMirror::close() {
   helper_.reset();
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -14,7 +14,7 @@
 #include "teson/data/python_helper.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// For a run whose checkpoint.dir is a URL: holds the prefix's lease, and keeps a copy of the run's
 /// records there. A child process does the work (python/teson/storage/mirror.py), so that only
@@ -53,4 +53,4 @@ class RunMirror {
   std::optional<data::PythonHelper> helper_;  ///< under the mutex; none after an error
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -13,7 +13,7 @@
 #include "teson/console/output.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -94,7 +94,7 @@ void Lease::renew() {
   } else if (code == std::errc::no_such_file_or_directory && file_exists(next.parent_path())) {
     // Without its folder the whole run has moved, which the controller reports.
     console::tell_message("another node has taken over the run while this one did not answer");
-    exit_at_once(ExitStatus::failed);
+    exit_at_once(hosts::ExitStatus::failed);
   }
   const std::lock_guard lock(mutex_);
   renewed_ = began;
@@ -127,4 +127,4 @@ std::optional<fs::path> LeaseWatch::claim() {
   return fs::absolute(own);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -14,7 +14,7 @@
 // every second. A successor renames it too, from the name that it has seen stand still. A file
 // server performs only one of two such renames, so this needs neither locks, which a frozen node
 // never releases, nor clocks that agree.
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Keeps a lease on a thread of its own. If it finds the lease taken, it ends the process at once,
 /// so that nothing more is written.
@@ -78,4 +78,4 @@ class LeaseWatch {
   bool has_seen_holder_ = false;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -7,7 +7,7 @@
 #include "teson/controller/takeover/succession.h"
 #include "teson/job/records.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(Takeover, a_lease_that_was_left_long_ago_has_no_holder) {
@@ -43,4 +43,4 @@ TEST(Takeover, the_fence_takes_the_locks_and_the_records_from_a_living_holder) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

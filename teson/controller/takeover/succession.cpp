@@ -18,7 +18,7 @@
 #include "teson/job/run_lock.h"
 #include "teson/net/own_host.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace fs = std::filesystem;
 namespace {
 
@@ -42,13 +42,14 @@ std::string successor_command(const job::Config& config, const SessionOptions& o
   words.insert(words.begin(),
                {"train", job::RunPaths{config.run.dir}.config(), fmt::format("--nodes={}", nodes)});
   // An agent need not have this process's environment.
-  if (const auto python = model_python(config); python && !job::is_built_in(config))
+  if (const auto python = hosts::model_python(config); python && !job::is_built_in(config))
     words.push_back("--set=model.python=" + python->string());
   std::vector<std::string> values = options.hosts.variables;
   std::erase_if(values, [](const std::string& each) { return !contains(each, '='); });
-  return fmt::format(R"(cd {}; exec env {} {} {} --listen "$1")", shell_word(fs::current_path()),
-                     shell_command(values), shell_word(program_folder() / "teson"),
-                     shell_command(words));
+  return fmt::format(R"(cd {}; exec env {} {} {} --listen "$1")",
+                     hosts::shell_word(fs::current_path()), hosts::shell_command(values),
+                     hosts::shell_word(hosts::program_folder() / "teson"),
+                     hosts::shell_command(words));
 }
 
 Result<std::string> successor_address(const std::string& controller) {
@@ -60,8 +61,9 @@ Result<std::string> successor_address(const std::string& controller) {
 Result<void> become_controller(const job::RunPaths& paths, const fs::path& lease,
                                const std::string& address) {
   TESON_TRY(std::string command, read_file(lease));
-  if (own_launcher().has_lost_console())
-    command += fmt::format(" >>{} 2>&1", shell_word(fs::absolute(paths.logs() / "controller.log")));
+  if (hosts::own_launcher().has_lost_console())
+    command +=
+        fmt::format(" >>{} 2>&1", hosts::shell_word(fs::absolute(paths.logs() / "controller.log")));
   ::setenv(lease_variable, lease.c_str(), 1);
   ::execlp("sh", "sh", "-c", command.c_str(), "sh", address.c_str(), nullptr);
   return fail_errno("start sh", errno);
@@ -86,4 +88,4 @@ Result<void> fence_predecessor(const job::Config& config) {
   return {};
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 
 // How an agent that has claimed a lease becomes the run's controller. It resumes as any session
 // does: no worker is adopted, and no state of the lost controller is needed.
-namespace teson::cluster {
+namespace teson::controller {
 
 /// In a successor's environment: the lease that its agent has claimed.
 inline constexpr const char* lease_variable = "TESON_LEASE";
@@ -29,4 +29,4 @@ Result<void> become_controller(const job::RunPaths& paths, const std::filesystem
 /// are taken away.
 Result<void> fence_predecessor(const job::Config& config);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

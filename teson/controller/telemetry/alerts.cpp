@@ -9,7 +9,7 @@
 #include "teson/controller/telemetry/run_console.h"
 #include "teson/job/event_fields.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void Alerts::add(Alert alert) {
   auto& pending = kinds_[alert.event].pending;
@@ -76,4 +76,4 @@ std::vector<Alert> Alerts::take_due(bool is_last) {
   return due;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/records.h"
 #include "teson/job/spikes.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// One or several events of a kind, as `--on-event` gets them (docs/guides/operations.md).
 struct Alert {
@@ -53,4 +53,4 @@ class Alerts {
   std::optional<Duration> stall_;      ///< after which the next alert is due
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include "teson/base/test_clock.h"
 #include "teson/job/event_fields.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(AlertsTest, a_storm_is_summed_up_and_hides_neither_a_host_nor_another_kind) {
@@ -55,4 +55,4 @@ TEST(AlertsTest, an_idle_replicated_actor_has_stalled_only_once_it_is_silent) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

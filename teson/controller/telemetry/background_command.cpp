@@ -12,7 +12,7 @@
 #include "teson/base/file.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 Result<void> BackgroundCommand::start(const std::vector<std::string>& words,
                                       const std::string& input, const std::filesystem::path& log,
@@ -25,10 +25,10 @@ Result<void> BackgroundCommand::start(const std::vector<std::string>& words,
   TESON_TRY_VOID(write_all(in.get(), input, "the command's input"));
   ::lseek(in.get(), 0, SEEK_SET);
   const auto errors = open_file(log, O_WRONLY | O_CREAT | O_APPEND);
-  TESON_TRY(pid_, start_child(words, {.input = in.get(),
-                                      .output = nowhere.get(),
-                                      .errors = errors ? errors->get() : STDERR_FILENO,
-                                      .outlives_signals = true}));
+  TESON_TRY(pid_, hosts::start_child(words, {.input = in.get(),
+                                             .output = nowhere.get(),
+                                             .errors = errors ? errors->get() : STDERR_FILENO,
+                                             .outlives_signals = true}));
   program_ = words.front();
   deadline_ = deadline;
   return {};
@@ -38,7 +38,7 @@ Result<void> BackgroundCommand::poll() {
   if (!pid_) return {};
   siginfo_t ended{};
   if (::waitid(P_PID, *pid_, &ended, WEXITED | WNOHANG | WNOWAIT) != 0 || ended.si_pid != 0)
-    return wait_child(std::exchange(pid_, std::nullopt).value(), program_);
+    return hosts::wait_child(std::exchange(pid_, std::nullopt).value(), program_);
   if (now() < deadline_) return {};
   kill();
   return fail(ErrorKind::timed_out, "the command hangs");
@@ -47,7 +47,7 @@ Result<void> BackgroundCommand::poll() {
 void BackgroundCommand::kill() {
   if (!pid_) return;
   ::kill(-*pid_, SIGKILL);
-  kill_child(std::exchange(pid_, std::nullopt).value(), program_);
+  hosts::kill_child(std::exchange(pid_, std::nullopt).value(), program_);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

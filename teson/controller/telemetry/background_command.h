@@ -10,7 +10,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// At most one child process, which is polled and never waited for. It is in a process group of
 /// its own, which is killed at its deadline or with this object. One thread.
@@ -35,4 +35,4 @@ class BackgroundCommand {
   Instant deadline_{};
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

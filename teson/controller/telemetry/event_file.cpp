@@ -13,7 +13,7 @@
 #include "teson/base/little_endian.h"
 #include "teson/base/parse_number.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr std::string_view event_file_prefix = "events.out.tfevents.";
@@ -142,4 +142,4 @@ bool is_own_event_file(const std::filesystem::path& path) {
          take_fields(records).ends_with(session_start);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -9,7 +9,7 @@
 #include "teson/base/error.h"
 #include "teson/base/fd.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct Scalar {
   std::string_view name;
@@ -29,4 +29,4 @@ std::string start_record(std::int64_t wall_ns, std::int64_t step);
 std::string scalar_record(std::int64_t wall_ns, std::int64_t step,
                           const std::vector<Scalar>& scalars);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -6,7 +6,7 @@
 #include "teson/base/file.h"
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 std::string hex(const std::string& bytes) {
@@ -48,4 +48,4 @@ TEST(EventFile, those_of_earlier_releases_are_told_from_a_scripts) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -20,7 +20,7 @@
 #include "teson/controller/telemetry/profile_summary.h"
 #include "teson/controller/telemetry/profile_trace.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // The first steps of a session allocate buffers, load kernels and run an audit.
@@ -253,4 +253,4 @@ std::string ProfileCollector::finish() {
   return files_->finish(order_.steps, newest_step_);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -13,7 +13,7 @@
 #include "teson/job/profile.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What --profile asks for.
 struct ProfileWanted {
@@ -60,4 +60,4 @@ class ProfileCollector {
   Instant overdue_{};             ///< its reports
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/console/terminal_text.h"
 #include "teson/controller/telemetry/profile_trace.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using Table = std::vector<std::vector<std::string>>;
@@ -185,4 +185,4 @@ std::string ProfileSummary::text(Length length) const {
   return out;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/config.h"
 #include "teson/job/profile.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Where the time of the profiled steps goes, as tables of means per worker and step. Attempts
 /// around a failure are left out, since they have more or less work than a step.
@@ -55,4 +55,4 @@ class ProfileSummary {
   Sums parts_, operators_, modules_, calls_, collectives_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -10,7 +10,7 @@
 #include "teson/base/json.h"
 #include "teson/job/parallel_rules.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 // Viewers sort processes by pid. A first life has its rank plus one, and later ones come after.
@@ -98,4 +98,4 @@ std::string ProfileTrace::events(const job::ProfileReport& report, Duration offs
   return out;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/config.h"
 #include "teson/job/profile.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Writes a profile in Chrome's trace event format, which Perfetto reads, piece by piece: the trace
 /// is opening(), the events() of each report, and closing(). Each life of a worker is a process.
@@ -40,4 +40,4 @@ class ProfileTrace {
 /// "replica 1", or "replica 1 stage 2 shard 0" where a replica has several workers.
 std::string worker_name(int replica, int rank, const job::ClusterSection& cluster);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -9,7 +9,7 @@
 #include "teson/base/contains.h"
 #include "teson/console/terminal_text.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using Json = nlohmann::json;
@@ -138,4 +138,4 @@ Result<std::string> ps_text(std::string_view snapshot) {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

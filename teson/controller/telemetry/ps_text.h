@@ -5,10 +5,10 @@
 
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// What `teson ps` prints of a snapshot as an admin endpoint tells it: a line a host, process and
 /// actor, indented. `failed`: it is none.
 Result<std::string> ps_text(std::string_view snapshot);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -1,6 +1,6 @@
 #include "teson/controller/telemetry/record_file.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 Result<RecordFile> RecordFile::open(StorageThread& storage, const std::filesystem::path& path) {
   RecordFile opened(storage);
@@ -33,4 +33,4 @@ Result<void> RecordFile::File::count_refused(Result<void> outcome) {
   return outcome;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

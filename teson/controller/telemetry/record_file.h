@@ -10,7 +10,7 @@
 #include "teson/base/storage_thread.h"
 #include "teson/job/records.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// A job::RecordWriter on a StorageThread, which outlives it. While the storage stalls, calls
 /// succeed, and their work is done later. One thread.
@@ -39,4 +39,4 @@ class RecordFile {
   std::int64_t dropped_ = 0;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

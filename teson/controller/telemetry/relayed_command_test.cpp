@@ -8,7 +8,7 @@
 #include "teson/base/test_folder.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 TEST(RelayedCommand, its_log_is_whole_and_its_spool_stays_small) {
@@ -17,16 +17,16 @@ TEST(RelayedCommand, its_log_is_whole_and_its_spool_stays_small) {
   {
     actor::LogRelay relay;
     const auto spool = relay.spool_for(folder.path() / "log");
-    ASSERT_TRUE(run_child({"sh", "-c", "head -c 9000000 /dev/zero >>$0", spool}));
+    ASSERT_TRUE(hosts::run_child({"sh", "-c", "head -c 9000000 /dev/zero >>$0", spool}));
     relay.flush();
     struct stat status{};
     ASSERT_EQ(::stat(spool.c_str(), &status), 0);
     EXPECT_LT(status.st_blocks * 512, 3 << 20);
-    ASSERT_TRUE(run_child({"sh", "-c", "echo truncated >$0", spool}));
+    ASSERT_TRUE(hosts::run_child({"sh", "-c", "echo truncated >$0", spool}));
   }
   EXPECT_TRUE(read_file(folder.path() / "log") ==
               "before\n" + std::string(9'000'000, '\0') + "truncated\n");
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

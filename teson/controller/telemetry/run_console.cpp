@@ -17,7 +17,7 @@
 #include "teson/job/event_fields.h"
 #include "teson/job/serves_calls.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr double seconds_to_go_by = 2;
@@ -220,4 +220,4 @@ void RunConsole::tick() {
                       to_seconds(now() - saving_since_)));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -14,7 +14,7 @@
 #include "teson/plan/flops.h"
 #include "teson/reliability/policy.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Empty unless the kind alone decides how the event is shown.
 std::string message_of(const job::EventRecord& event);
@@ -76,4 +76,4 @@ class RunConsole {
   console::RetryNotice saving_notice_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

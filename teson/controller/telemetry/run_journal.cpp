@@ -12,7 +12,7 @@
 #include "teson/job/size_event.h"
 #include "teson/report/progress.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using job::EventKind;
@@ -487,4 +487,4 @@ Result<void> RunJournal::finish(const job::RunEnd& end, job::Summary& summary) {
   return records_.finish();
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

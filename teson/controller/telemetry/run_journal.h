@@ -28,7 +28,7 @@
 #include "teson/plan/flops.h"
 #include "teson/reliability/policy.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Turns what the controller observes into records: one for each step, and one for each failure,
 /// however many report it. RunRecords writes them, RunConsole shows them, and RunSummary sums them
@@ -199,4 +199,4 @@ class RunJournal {
   std::set<std::string> injections_noted_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

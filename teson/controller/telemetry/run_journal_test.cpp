@@ -8,7 +8,7 @@
 #include "teson/base/test_clock.h"
 #include "teson/base/test_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 using namespace std::chrono_literals;
@@ -242,4 +242,4 @@ TEST_F(Journal, reports_that_arrive_in_a_burst_do_not_inflate_the_live_rate) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::controller

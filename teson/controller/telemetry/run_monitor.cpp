@@ -12,7 +12,7 @@
 #include "teson/controller/timeouts.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 constexpr Duration refresh_interval = std::chrono::seconds(30);
@@ -94,8 +94,9 @@ void RunMonitor::refresh(Refresh& file, const std::string& option, const std::st
   } else if (now() >= file.due && !path.empty()) {
     file.began = now();
     file.due = now() + refresh_interval;
-    result = file.command.start({program_folder() / "teson", "report", paths_.dir, option, path},
-                                "", relay_.spool_for(log()));
+    result =
+        file.command.start({hosts::program_folder() / "teson", "report", paths_.dir, option, path},
+                           "", relay_.spool_for(log()));
   }
   if (!result) note(fmt::format("writing '{}'", path), result);
 }
@@ -108,4 +109,4 @@ void RunMonitor::note(const std::string& what, const Result<void>& result) {
     warnings_.push_back(fmt::format("{}: {}; see '{}'", what, problem, log().string()));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -11,7 +11,7 @@
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 struct MonitorOptions {
   std::string on_event;    ///< a shell command
@@ -57,4 +57,4 @@ class RunMonitor {
   std::vector<std::string> warnings_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

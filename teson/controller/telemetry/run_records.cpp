@@ -9,7 +9,7 @@
 #include "teson/base/file.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 namespace {
 
 Result<void> move_records(const job::RunPaths& from, const std::filesystem::path& to) {
@@ -103,4 +103,4 @@ void RunRecords::write_to_tensorboard(const std::string& record) {
   if (!storage().is_full()) storage().post(write, record.size());
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

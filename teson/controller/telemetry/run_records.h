@@ -14,7 +14,7 @@
 #include "teson/controller/telemetry/record_file.h"
 #include "teson/job/records.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Appends to a run's metrics, events and ledger, and copies its curves to TensorBoard. Lines that
 /// cannot be written do not stop the run: they are kept until they can. One thread.
@@ -53,4 +53,4 @@ class RunRecords {
   bool tensorboard_tried_ = false;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -8,7 +8,7 @@
 #include "teson/job/sample_ledger.h"
 #include "teson/report/timeline.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 RunSummary::RunSummary(const job::Config& config, job::RecordTotals totals)
     : config_(config),
@@ -132,4 +132,4 @@ Result<std::string> RunSummary::take_ledger(const job::LedgerCheck& check) {
       is_exact && !check.problems.empty() ? check.problems.front() : "steps are missing");
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

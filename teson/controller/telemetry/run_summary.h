@@ -16,7 +16,7 @@
 #include "teson/job/run_folder.h"
 #include "teson/job/summary.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Counts a session's steps, tokens and memory as it goes, and at its end reads the rest of the
 /// summary from the records on disk. The configuration outlives it. One thread.
@@ -75,4 +75,4 @@ class RunSummary {
   std::map<std::pair<int, int>, std::int64_t> memory_peaks_;  ///< by replica and shard, bytes
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

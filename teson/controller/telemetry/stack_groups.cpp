@@ -9,7 +9,7 @@
 #include "teson/base/lines.h"
 #include "teson/job/diagnostics.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 std::string name_ranks(const std::set<int>& ranks, std::string_view noun) {
   std::string text = fmt::format("{}{}", noun, ranks.size() == 1 ? "" : "s");
@@ -50,4 +50,4 @@ std::string group_stacks(const std::map<int, std::string>& stacks, std::string_v
   return text;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include <string>
 #include <string_view>
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// "rank 3", or "ranks 0-2, 4".
 std::string name_ranks(const std::set<int>& ranks, std::string_view noun = "rank");
@@ -15,4 +15,4 @@ std::string name_ranks(const std::set<int>& ranks, std::string_view noun = "rank
 /// Stacks are compared as text, so they must not contain addresses or thread ids.
 std::string group_stacks(const std::map<int, std::string>& stacks, std::string_view noun = "rank");
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -5,7 +5,7 @@
 #include "teson/controller/telemetry/stack_groups.h"
 #include "teson/job/records.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 void StackSurvey::take(Done done) {
   waiting_.push_back(std::move(done));
@@ -61,4 +61,4 @@ std::map<int, std::string> StackSurvey::answers_of(int replica, int shards) cons
   return some;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -9,7 +9,7 @@
 #include "teson/actor/call.h"
 #include "teson/base/storage_thread.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// Collects the stacks of all ranks without blocking, and appends them to a log. One thread.
 class StackSurvey {
@@ -42,4 +42,4 @@ class StackSurvey {
   std::vector<Done> waiting_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

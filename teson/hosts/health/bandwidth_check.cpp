@@ -9,7 +9,7 @@
 
 #include "teson/base/clock.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // Messages double until one takes this long, so that on a slow link none holds up a heartbeat.
@@ -84,4 +84,4 @@ void BandwidthCheck::compare(const LinkSurvey::Comparison& hosts) {
       hosts.suspect, 8e-6 * survey_.best(hosts.suspect), 8e-6 * survey_.best(hosts.peer)));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -12,7 +12,7 @@
 #include "teson/hosts/health/link_survey.h"
 #include "teson/hosts/health/machine_health.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// In bytes per second, each way.
 struct Bandwidth {
@@ -51,4 +51,4 @@ class BandwidthCheck {
   Thread thread_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

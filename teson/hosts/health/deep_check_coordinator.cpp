@@ -7,7 +7,7 @@
 
 #include <fmt/format.h>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration lost_host_interval = std::chrono::milliseconds(200);
@@ -136,4 +136,4 @@ HealthWatch::Events with_deep_check(HealthWatch::Events events,
   return events;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

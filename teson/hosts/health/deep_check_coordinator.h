@@ -14,7 +14,7 @@
 #include "teson/hosts/health/deep_check_runner.h"
 #include "teson/hosts/health/health_watch.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Has the agents run the site's deep check, and judges a failure by how the other hosts fare. A
 /// host is blamed only if at least as many hosts have passed their latest check as have failed it.
@@ -79,4 +79,4 @@ HealthWatch::Events with_deep_check(HealthWatch::Events events,
                                     const std::weak_ptr<DeepCheckCoordinator>& coordinator,
                                     Instant checks_from = {});
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

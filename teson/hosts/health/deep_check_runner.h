@@ -10,7 +10,7 @@
 #include "teson/base/thread.h"
 #include "teson/hosts/deep_check.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Receives the results of deep checks, in the controller.
 class DeepCheckObserver {
@@ -54,4 +54,4 @@ class DeepCheckRunner {
   Thread thread_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -13,7 +13,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/hosts/worker_program.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration nccl_answer_max = std::chrono::minutes(2);
@@ -70,4 +70,4 @@ std::vector<std::string> describe_fabric(const std::vector<std::string>& setting
   return lines;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -5,7 +5,7 @@
 
 #include "teson/net/address.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// The workers' NCCL variables as NAME=VALUE, for a job whose hosts join at `controller`.
 std::vector<std::string> nccl_settings(const net::Address& controller,
@@ -16,4 +16,4 @@ std::vector<std::string> nccl_settings(const net::Address& controller,
 /// takes seconds.
 std::vector<std::string> describe_fabric(const std::vector<std::string>& settings);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

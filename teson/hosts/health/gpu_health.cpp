@@ -18,7 +18,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/reliability/counters.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 /// An idle driver initializes itself for each query, in up to three seconds a GPU.
@@ -126,4 +126,4 @@ std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& pyth
   return unchecked("the admission check gave no verdict: " + last_line(output));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

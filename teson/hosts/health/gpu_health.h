@@ -7,7 +7,7 @@
 
 #include "teson/reliability/health.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Begins a finding that says nothing about the host: a checker is missing, hangs or is unreadable.
 inline constexpr std::string_view gpus_not_checked = "GPUs are not checked: ";
@@ -22,4 +22,4 @@ std::vector<reliability::Finding> examine_gpus(int expected);
 /// own Python where the worker cannot run beside the installed torch.
 std::optional<reliability::Finding> admit_gpus(int gpus, const std::string& python = "");
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

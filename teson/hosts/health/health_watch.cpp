@@ -14,7 +14,7 @@
 #include "teson/base/clock.h"
 #include "teson/hosts/health/bandwidth_check.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // scontrol's manual asks programs to call it as seldom as they can.
@@ -141,4 +141,4 @@ void HealthWatch::watch_drains(const Launcher& scheduler) {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -11,7 +11,7 @@
 #include "teson/hosts/health/machine_health.h"
 #include "teson/hosts/launchers/launcher.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Watches the machines of a run: their agents look at them before they are used, and every few
 /// seconds from then on. What SLURM says of its nodes counts, too.
@@ -64,4 +64,4 @@ class HealthWatch {
   Thread drain_watch_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

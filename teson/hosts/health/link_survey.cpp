@@ -4,7 +4,7 @@
 #include <utility>
 #include <vector>
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 void LinkSurvey::measured(const std::string& host, double rate) {
   best_[host] = std::max(best_[host], rate);
@@ -41,4 +41,4 @@ bool LinkSurvey::compared(const Comparison& hosts, double suspect_rate, double p
   return is_slow;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

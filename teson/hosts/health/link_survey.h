@@ -5,7 +5,7 @@
 #include <set>
 #include <string>
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Finds hosts whose network link is clearly slower than their peers'. A busy host measures low for
 /// a moment, so one reading only raises a suspicion, which repeated comparisons with a typical peer
@@ -37,4 +37,4 @@ class LinkSurvey {
   std::set<std::string> settled_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

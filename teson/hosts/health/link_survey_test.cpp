@@ -2,7 +2,7 @@
 
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 LinkSurvey survey_of(const std::map<std::string, double>& rates) {
@@ -44,4 +44,4 @@ TEST(LinkSurvey, a_busy_controller_slows_the_peer_too_and_blames_nobody) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

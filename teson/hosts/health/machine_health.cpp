@@ -16,7 +16,7 @@
 #include "teson/reliability/infiniband_ports.h"
 #include "teson/reliability/network_counters.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration look_interval = std::chrono::seconds(2);
@@ -155,4 +155,4 @@ void OwnHealth::keep_looking(const actor::Actor<HealthObserver>& run, std::uint6
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

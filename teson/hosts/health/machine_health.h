@@ -14,7 +14,7 @@
 #include "teson/hosts/event_queue.h"
 #include "teson/reliability/health.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// The reason of an agent that was told to end.
 inline constexpr const char* leaves_text = "its agent was told to end (SIGTERM)";
@@ -79,4 +79,4 @@ class OwnHealth final : public MachineHealth {
   Thread thread_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -20,7 +20,7 @@
 #include "teson/base/world.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration again_first = std::chrono::seconds(1);
@@ -133,4 +133,4 @@ Agents::~Agents() {
     keeper->end();
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -8,7 +8,7 @@
 #include <string>
 #include <vector>
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Gives `teson host --join -` its line of input, for an agent that is started again.
 inline constexpr const char* owner_variable = "TESON_AGENT_OWNER";
@@ -44,4 +44,4 @@ class Agents {
   std::list<std::unique_ptr<Keeper>> keepers_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -8,7 +8,7 @@
 
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 std::vector<std::string> Container::srun_options() const {
   if (!text.starts_with('-')) return {};
@@ -28,4 +28,4 @@ std::string Container::teson(const std::filesystem::path& programs) const {
   return (text.starts_with('-') ? "" : text + " ") + remote_teson("");
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

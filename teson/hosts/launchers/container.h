@@ -4,7 +4,7 @@
 #include <string>
 #include <vector>
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// The container in which agents and workers run, as --container names it. The controller stays
 /// outside, where it reaches SLURM. The image has a `teson` of the same build on its PATH.
@@ -21,4 +21,4 @@ struct Container {
   std::string teson(const std::filesystem::path& programs) const;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -18,7 +18,7 @@
 #include "teson/hosts/worker_program.h"
 #include "teson/net/own_host.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // Kept for documentation (RFC 5737), so nobody has it: the way there is the way out.
@@ -203,4 +203,4 @@ Result<void> check_hosts(const HostsWanted& wanted) {
               "--listen: other machines cannot reach '{}'; expected tcp:HOST:PORT", wanted.listen);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -12,7 +12,7 @@
 #include "teson/net/address.h"
 
 // How the hosts that a command line asks for get their agents: by ssh, or from a scheduler.
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// Whether the agents are started in the allocation that this process belongs to.
 bool uses_allocation(const HostsWanted& wanted);
@@ -38,4 +38,4 @@ std::vector<AgentCommand> agent_commands(const HostsWanted& wanted, const job::R
                                          const std::filesystem::path& programs,
                                          const std::set<std::string>& excluded = {});
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -20,7 +20,7 @@
 #include "teson/job/config.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// What a scheduler is to run: `teson train` for a configuration, or else `teson run`.
 struct Submission {
@@ -141,4 +141,4 @@ class Launcher {
   virtual std::string release_warning(int /*nodes*/) const { return ""; }
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

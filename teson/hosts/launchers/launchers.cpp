@@ -6,7 +6,7 @@
 #include "teson/hosts/launchers/kubernetes/kubernetes_launcher.h"
 #include "teson/hosts/launchers/slurm/slurm_launcher.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 const Launcher* first_launcher(const auto& fits) {
@@ -38,4 +38,4 @@ const Launcher* find_launcher(std::string_view name) {
   return first_launcher([name](const Launcher* each) { return each->name() == name; });
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -5,7 +5,7 @@
 
 #include "teson/hosts/launchers/launcher.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// One for each scheduler that Tesón supports.
 std::span<const Launcher* const> launchers();
@@ -19,4 +19,4 @@ const Launcher* batch_launcher();
 /// Null if none has that name.
 const Launcher* find_launcher(std::string_view name);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

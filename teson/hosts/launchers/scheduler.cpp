@@ -5,7 +5,7 @@
 #include "teson/base/parse_number.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 Duration Scheduler::notice() const {
   return std::chrono::seconds(parse_number<std::uint16_t>(variable(notice_variable)).value_or(0));
@@ -16,4 +16,4 @@ bool Scheduler::is_at_time_limit() {
   return time_left().value_or(Duration::max()) <= notice() + std::chrono::minutes(1);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -8,7 +8,7 @@
 #include "teson/base/clock.h"
 #include "teson/base/error.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// In a job that Tesón has submitted: how many seconds before its end it gets SIGTERM.
 inline constexpr const char* notice_variable = "TESON_NOTICE_SECONDS";
@@ -49,4 +49,4 @@ class Scheduler {
   bool is_at_time_limit();
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -17,7 +17,7 @@
 #include "teson/plan/device.h"
 #include "teson/weights/model_source.h"
 
-namespace teson::cluster {
+namespace teson::controller {
 
 /// A job while it is being resolved.
 struct Draft : ResolvedJob {
@@ -153,4 +153,4 @@ struct AutomaticBuckets {
 /// The choice is not recorded in the run's configuration, so each session makes its own.
 AutomaticBuckets automatic_buckets(const Draft& draft, const GpuCheck& check);
 
-}  // namespace teson::cluster
+}  // namespace teson::controller

@@ -21,7 +21,7 @@
 
 // Long arguments of kubectl are written as adjacent literals.
 // NOLINTBEGIN(bugprone-suspicious-missing-comma)
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration stop_interval = std::chrono::milliseconds(200);
@@ -342,5 +342,5 @@ void LostPods::look(bool has_run) {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts
 // NOLINTEND(bugprone-suspicious-missing-comma)

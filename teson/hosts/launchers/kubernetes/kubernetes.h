@@ -12,7 +12,7 @@
 #include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
 #include "teson/hosts/launchers/scheduler.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 // A run as a Kubernetes Job, seen from a machine whose kubectl reaches the cluster. The Job starts
 // again what is lost, the controller too, which resumes.
@@ -53,4 +53,4 @@ class LostPods {
 /// "2026-12-23T12:29:03Z".
 std::vector<std::string> pods_gone_before(std::string_view lines, std::string_view time);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

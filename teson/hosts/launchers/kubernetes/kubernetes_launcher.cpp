@@ -13,7 +13,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/job/model_kind.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // A variable that --env only names may be a secret.
@@ -160,4 +160,4 @@ std::unique_ptr<const Launcher> kubernetes_launcher(std::shared_ptr<const PodsWa
   return std::make_unique<KubernetesLauncher>(std::move(options));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

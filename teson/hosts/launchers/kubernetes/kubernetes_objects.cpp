@@ -15,7 +15,7 @@
 #include "teson/hosts/launchers/scheduler.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 // The first pod listens there.
@@ -340,4 +340,4 @@ Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
                     wanted);
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

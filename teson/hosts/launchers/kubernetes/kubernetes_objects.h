@@ -10,7 +10,7 @@
 #include "teson/hosts/script_files.h"
 #include "teson/job/config.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// In a pod's environment: the machine as people know it, and the run's Job.
 inline constexpr const char* pod_variable = "TESON_POD";
@@ -71,4 +71,4 @@ Result<KubernetesObjects> kubernetes_script_objects(const std::string& name,
                                                     const std::string& options,
                                                     const PodsWanted& wanted);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -3,7 +3,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 using testing::ElementsAre;
@@ -82,4 +82,4 @@ TEST(KubernetesObjects, quote_what_people_write) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

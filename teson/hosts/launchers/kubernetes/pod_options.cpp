@@ -12,7 +12,7 @@
 #include "teson/base/json.h"
 #include "teson/base/parse_number.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 using Json = nlohmann::ordered_json;
@@ -201,4 +201,4 @@ Result<PodOptions> pod_options(const PodsWanted& wanted, const std::string& name
   return options;
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -6,7 +6,7 @@
 #include "teson/base/error.h"
 #include "teson/hosts/launchers/kubernetes/kubernetes_objects.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// The parts of a pod's specification that the command line decides, each as one line of JSON,
 /// which YAML reads too.
@@ -29,4 +29,4 @@ struct PodOptions {
 Result<PodOptions> pod_options(const PodsWanted& wanted, const std::string& name,
                                const std::string& file);
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -22,7 +22,7 @@
 #include "teson/hosts/log_files.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr std::size_t id_bytes_max = 4096;
@@ -488,4 +488,4 @@ Result<void> SlurmJob::follow(const std::stop_token& stop) const {
   }
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

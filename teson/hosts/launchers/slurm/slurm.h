@@ -18,7 +18,7 @@
 #include "teson/hosts/launchers/scheduler.h"
 #include "teson/job/run_folder.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 /// In a job that Tesón has submitted: the nodes that its user has excluded.
 inline constexpr const char* exclude_variable = "TESON_EXCLUDED_NODES";
@@ -122,4 +122,4 @@ class SlurmJob final : public SubmittedJob {
   std::filesystem::path log_;
 };
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -12,7 +12,7 @@
 #include "teson/hosts/programs.h"
 #include "teson/net/socket.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 constexpr Duration srun_answer_max = std::chrono::seconds(10);
@@ -179,4 +179,4 @@ std::unique_ptr<const Launcher> slurm_launcher() {
   return std::make_unique<SlurmLauncher>();
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -4,8 +4,8 @@
 
 #include "teson/hosts/launchers/launcher.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 
 std::unique_ptr<const Launcher> slurm_launcher();
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -12,7 +12,7 @@
 #include "teson/hosts/launchers/slurm/slurm.h"
 #include "teson/hosts/programs.h"
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 /// The number after `key` in scontrol's output, as in "GraceTime=60" and "KillWait  = 30 sec".
@@ -155,4 +155,4 @@ std::unique_ptr<Scheduler> slurm_scheduler(std::string job, job::RunPaths paths)
   return std::make_unique<SlurmScheduler>(std::move(job), std::move(paths));
 }
 
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -3,7 +3,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-namespace teson::cluster {
+namespace teson::hosts {
 namespace {
 
 using testing::ElementsAre;
@@ -94,4 +94,4 @@ TEST(SlurmSupply, tells_nodes_that_may_return_from_those_that_are_excluded) {
 }
 
 }  // namespace
-}  // namespace teson::cluster
+}  // namespace teson::hosts

@@ -1,6 +1,6 @@
 """Looks at a Python model once before workers start, and exports it if the compiler can serve.
 
-The caller is cluster::prepare_python_model. docs/formats/model.md describes the files.
+The caller is controller::prepare_python_model. docs/formats/model.md describes the files.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A packed row must give the outputs that its documents give alone. The weights are random stand-ins,
 so the model need not fit in memory, and a path whose weights start at 0 shows too. The caller is
-cluster::choose_packing, in a process of its own, since the trial ruins the module.
+controller::choose_packing, in a process of its own, since the trial ruins the module.
 """
 
 from __future__ import annotations

@@ -41,6 +41,8 @@ def test_a_step_adds_no_more_work_than_it_did(case, kind, layout):
     # A model that fits one window is gathered once, and each worker lacks the other's part.
     gathered = sum(each["gathered_bytes"] for each in workers)
     assert gathered == (plain["model_bytes"] if layout == "shards" else 0)
+    if (kind, layout) == ("llama", "shards"):  # rounds_test.cpp counts the native exchanges.
+        assert max(each["barriers"] for each in workers) <= 7, workers
 
 
 @pytest.mark.parametrize(("replicas", "microbatches"), [(1, 1), (1, 4), (2, 1)])

@@ -37,16 +37,21 @@ def buffer_for(size, device, allocate=shard_group.buffer_for):
     return allocate(size, device)
 
 
+def exchange_requests(*arguments, exchange=shard_group.ShardGroup._exchange_requests):
+    stand_ins.tally()["barriers"] += 1
+    return exchange(*arguments)
+
+
 def note_step(*_):
     counts = stand_ins.counts()
-    _teson_steps.append(
-        dict(zip(NAMES, counts), gathered_bytes=stand_ins.tally()["gathered_bytes"])
-    )
+    tallied = {name: stand_ins.tally()[name] for name in ("gathered_bytes", "barriers")}
+    _teson_steps.append(dict(zip(NAMES, counts)) | tallied)
     counts[:] = [0] * len(counts)
     stand_ins.tally().clear()
 
 
 shard_group.buffer_for = buffer_for
+shard_group.ShardGroup._exchange_requests = exchange_requests
 register_optimizer_step_post_hook(note_step)
 torch.manual_seed(0)
 rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(64, (256, 16))]

@@ -32,7 +32,8 @@ class Model:
         self._changes.look("model")
         if state.is_due:
             state.is_due = False
-            state.lost = self._changes.restore(state.moment, *[state.is_of_save] * 2).lost
+            outcome = self._changes.restore(state.moment, *[state.is_of_save] * 2)
+            state.lost = outcome.lost + outcome.setups
         elif step == SAVED and not state.is_of_save:
             state.moment = pickle.loads(pickle.dumps(self._changes.read()))
 
@@ -127,10 +128,33 @@ def writes_in_a_thread(model, first):
     return waits
 
 
+def sets_up_before_the_model(model, first):
+    is_hooked = has_decayed = False
+    rate, hooks = 1.0, threading.local()
+    for step in range(first, 15):
+        if step >= 3 and not is_hooked:
+            hooks.count = 1
+            is_hooked = True
+        model(step)
+        if step >= 4 and not has_decayed:
+            print("decaying")
+            rate *= 0.1
+            has_decayed = True
+        model.save(step + 1)
+    return rate, vars(hooks)
+
+
 @pytest.mark.parametrize("is_of_save", [False, True])
 @pytest.mark.parametrize(
     "script",
-    [counts_from_its_resume, skips_batches, shares_objects, reads_clocks, writes_in_a_thread],
+    [
+        counts_from_its_resume,
+        skips_batches,
+        shares_objects,
+        reads_clocks,
+        writes_in_a_thread,
+        sets_up_before_the_model,
+    ],
 )
 def test_a_restart_has_the_result_of_an_unbroken_run(script, is_of_save):
     expected, result, lost = run_and_restart(script, is_of_save)
@@ -163,9 +187,19 @@ def decays_before_the_model(model, first):
         model.save(step + 1)
 
 
+def unfreezes_after_the_model(model, first):
+    is_unfrozen, weight = False, threading.local()
+    for step in range(first, 15):
+        model(step)
+        if step >= 3 and not is_unfrozen:
+            weight.requires_grad = True
+            is_unfrozen = True
+
+
 @pytest.mark.parametrize(
     ("script", "is_of_save", "name"),
     [
+        (unfreezes_after_the_model, False, "is_unfrozen"),
         (forgets_its_epoch, False, "epoch"),
         (has_a_local_class, False, "rows"),
         (decays_before_the_model, True, "rate"),

@@ -38,6 +38,7 @@ class Moment:
 class Outcome:
     restored: list[Path] = field(default_factory=list)
     lost: list[Path] = field(default_factory=list)  # These differ, and cannot be restored.
+    setups: list[Path] = field(default_factory=list)  # flags that may stand for a lost setup
 
 
 class Changes:
@@ -155,6 +156,9 @@ class Changes:
                 outcome.lost.append(path)
                 return present
             saved = values.unpack(change.value, find)
+            if saved is True and loops.marks_setup(path[-1], self._files):
+                outcome.setups.append(path)
+                return present
             if path[-1] in way.added_to:
                 if self._has_loaded(path, present, saved):
                     return present

@@ -122,6 +122,12 @@ class Handover:
         if outcome.lost:
             names = " and ".join(map(name_of, outcome.lost))
             self._refuse(f"the restart has lost {names}. Save and load it")
+        if outcome.setups:
+            self._refuse(
+                "the restart cannot tell whether to repeat the code that has set "
+                f"{' and '.join(map(name_of, outcome.setups))}. If every process needs that code, "
+                "run it before the model's call; if not, save and load the flag"
+            )
         return list(map(name_of, outcome.restored))
 
     def _refuse(self, text: str) -> None:

@@ -170,6 +170,44 @@ def _computed_in(file: str) -> set[str]:
     return stored_in(each for each in nodes if not isinstance(each.value, ast.Constant))
 
 
+def marks_setup(name: str, files: Iterable[str]) -> bool:
+    """Whether this flag is set once and for good, beside code whose effect a restart may lack."""
+    blocks = [
+        block
+        for file in files
+        for node in ast.walk(tree_of(file))
+        for block in (getattr(node, "body", None), getattr(node, "orelse", None))
+        if isinstance(block, list)
+    ]
+    by_value: dict[object, list[list[ast.stmt]]] = {True: [], False: []}
+    for block in blocks:
+        for value in (each for statement in block for each in _values_of(name, statement)):
+            if not isinstance(value, ast.Constant):
+                return False
+            by_value[bool(value.value)].append(block)
+    return len(by_value[False]) <= 1 and not all(map(_only_assigns, by_value[True]))
+
+
+def _values_of(name: str, statement: ast.stmt) -> list[ast.expr]:
+    """Returns the expressions that a statement assigns to this name."""
+    if not isinstance(statement, ast.Assign | ast.AnnAssign) or not statement.value:
+        return []
+    targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
+    pairs = [(target, statement.value) for target in targets]
+    if isinstance(targets[0], ast.Tuple) and isinstance(statement.value, ast.Tuple):
+        pairs = list(zip(targets[0].elts, statement.value.elts))
+    return [value for target, value in pairs if name in stored_in([target])]
+
+
+def _only_assigns(block: list[ast.stmt]) -> bool:
+    """Whether these statements do no more than print, and assign the script's own variables."""
+    nodes = [node for each in block for node in ast.walk(each)]
+    calls = {name_in(each.func) for each in nodes if isinstance(each, ast.Call)}
+    stores = (x for x in nodes if isinstance(getattr(x, "ctx", None), ast.Store))
+    owners = {name_in(x.value) for x in stores if isinstance(x, ast.Attribute | ast.Subscript)}
+    return calls <= {"print"} and owners <= {"self"}
+
+
 def stored_in(roots: Iterable[ast.AST]) -> set[str]:
     nodes = (node for root in roots for node in ast.walk(root))
     return {name_in(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)}

@@ -191,7 +191,7 @@ void JobScenario::run_controller() {
   if (script_ && end.step >= config_.train.steps) config_.train.steps = job::steps_unknown;
   if (script_ && script_->fix_bug(config_, end.reason)) return;
   if (end.kind == job::EndKind::failed && !may_fail_ && !lacks_replacement(drained_) &&
-      !are_all_struck(config_, broken_hosts_, hosts_ + spares_))
+      !are_too_many_struck(config_, broken_hosts_, hosts_, spares_))
     fault("a session fails: " + end.reason);
 }
 

@@ -33,9 +33,10 @@ inline std::ptrdiff_t count_unusable(const std::set<int>& sick, const std::map<i
 }
 
 /// With no healthy host left, a replica may be tried on a broken one, and its failure ends the
-/// session. A host whose workers are killed again and again counts as unhealthy too.
-inline bool are_all_struck(const job::Config& config, const std::map<int, bool>& broken,
-                           int hosts) {
+/// session. A host whose workers are killed again and again counts as unhealthy too. A single
+/// replica needs all its `hosts`.
+inline bool are_too_many_struck(const job::Config& config, const std::map<int, bool>& broken,
+                                int hosts, int spares) {
   const auto events = job::read_event_records(job::RunPaths(config.run.dir).events());
   if (broken.empty() || !events) return false;
   std::vector<std::string> struck;
@@ -43,7 +44,8 @@ inline bool are_all_struck(const job::Config& config, const std::map<int, bool>&
     if (event.cause == sickness || event.cause.starts_with("its workers ended"))
       struck.push_back(event.host);
   }
-  return count_unusable({}, broken, struck) == hosts;
+  const std::ptrdiff_t healthy = hosts + spares - count_unusable({}, broken, struck);
+  return healthy < (config.cluster.replicas == 1 ? hosts : 1);
 }
 
 }  // namespace teson::simulation

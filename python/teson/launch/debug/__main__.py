@@ -1,4 +1,4 @@
-"""Runs the script in the folder of controller::prepare_debugging. As in a replay, no file changes."""
+"""Runs the script in the folder of controller::prepare_debugging, and changes no file."""
 
 from __future__ import annotations
 

@@ -91,6 +91,8 @@ for step in job.steps(range(6)):
 def test_only_the_worker_that_computes_a_batch_loads_it(case):
     script = UNKEPT.replace("range(3)", "range(1)").replace(".extend(ids.tolist())", "")
     script = script.replace("return 24", "return 480").replace("(24), 24", "(480), 480")
+    # With a running maximum, every worker would compute all microbatches.
+    script = script.replace("max(largest, int(ids.max()))", "int(ids.max())")
     (case.folder / "a.py").write_text(script)
     launch(case, "run", ["a.py"], replicas=2)
     # Probes and checks load a few batches again. Two workers that load all would make 960.
